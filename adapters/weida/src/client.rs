@@ -222,7 +222,7 @@ async fn watch_connection(
             // A missed event may have been the last transition, so check the peer count.
             PeerEvent::Missed(_) if endpoint.peer_count() > 0 => link.set_connected(),
             PeerEvent::Missed(_) if link.is_connected() => link.set_down(url, "is disconnected"),
-            PeerEvent::Missed(_) => {}
+            _ => {}
         }
     }
 }

@@ -123,6 +123,7 @@ impl ProducerSequence {
 
 /// An error while reading a transfer.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ReadError {
     /// The payload exceeds the size limit.
     #[error("the payload exceeds the size limit")]

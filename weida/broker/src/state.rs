@@ -136,6 +136,7 @@ impl QueueLimits {
 
 /// The reason why a queue did not accept a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum OfferError {
     /// The queue, or a matching subscription, has reached its limits.
     #[error("the queue is full")]

@@ -196,6 +196,7 @@ pub struct SubscriptionRecord {
 /// The reason why a message is dead-lettered.
 // The format of a `DiskStore` depends on the order of the variants.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
+#[non_exhaustive]
 pub enum DeadLetterCause {
     /// A consumer has rejected the message with this code.
     #[error("a consumer rejected the message with code {0}")]

@@ -46,6 +46,7 @@ pub const fn name(code: u64) -> &'static str {
 
 /// Reason why the peer stopped or reset a stream. Created by [`stop_reason`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum StopReason {
     /// The application rejected the transfer.
     Rejected,

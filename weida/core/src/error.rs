@@ -219,6 +219,7 @@ impl From<StopReason> for Error {
 
 /// Cause of a connection loss. It does not affect the outcome of in-flight transfers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum LossCause {
     /// No traffic for the shorter of the two idle timeouts.
     #[error("idle timeout")]
@@ -297,6 +298,7 @@ impl fmt::Debug for CloseReason {
 
 /// Error code of an ERROR frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum ErrorCode {
     /// No endpoint is registered at the path.
     UnknownEndpoint,

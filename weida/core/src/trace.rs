@@ -26,6 +26,7 @@ pub struct TraceContext {
 /// Error parsing a `traceparent`. Receivers treat an invalid value as absent, not as a protocol
 /// violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TraceError {
     /// Not 55 bytes.
     #[error("traceparent must be 55 bytes long")]

@@ -136,6 +136,7 @@ pub const fn reset(code: u64) -> [u8; RESET_LEN] {
 
 /// An event decoded from a chunked stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ChunkEvent {
     /// Payload bytes; never empty.
     Payload(Bytes),

@@ -84,6 +84,7 @@ pub enum OutboxFull {
 
 /// Reason why an endpoint stopped reconnecting to an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum GiveUp {
     /// The policy allows no further attempts, or this side closed the connection.
     Policy {
@@ -115,6 +116,7 @@ impl fmt::Display for GiveUp {
 
 /// A change in the connection state of a dialed address.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub enum PeerEvent {
     /// A connection was established.
     Connected {

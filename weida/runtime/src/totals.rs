@@ -156,7 +156,7 @@ impl BindingStats {
             LossCause::IdleTimeout => self.closed_idle += 1,
             LossCause::PeerClosed(_) | LossCause::PeerRestarting => self.closed_by_peer += 1,
             LossCause::LocallyClosed => self.closed_locally += 1,
-            LossCause::Reset | LossCause::TransportError => self.closed_by_error += 1,
+            _ => self.closed_by_error += 1,
         }
     }
 

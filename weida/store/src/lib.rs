@@ -145,6 +145,7 @@ pub struct Displaced;
 
 /// An error of the store.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// An operation on a file failed. It can be retried.
     #[error(transparent)]

@@ -33,6 +33,7 @@ pub struct LocalConsumer {
 
 /// The reason why [`Queue::consume`] has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConsumeError {
     /// The consumer names a subscription at a plain queue, or none where it needs one.
     #[error("the queue is of another kind")]

@@ -102,8 +102,8 @@ fn decode<C: Codec, T>(read: ReadTransfer<(Instant, T)>) -> ReceivedTransfer<C::
         message,
         error: set.err().map(|error| match error {
             PayloadError::TooLarge => ReadError::TooLarge,
-            PayloadError::Incomplete => ReadError::Incomplete,
             PayloadError::Stalled => ReadError::Stalled,
+            _ => ReadError::Incomplete,
         }),
         bytes: bytes as u64,
         context,

@@ -155,7 +155,7 @@ async fn read_hello(
                     }
                 }
             }
-            Ok(Some(ChunkEvent::Fin | ChunkEvent::Reset(_))) => {
+            Ok(Some(_)) => {
                 return Err(violation(&"the control connection ended before HELLO"));
             }
             Ok(None) => input = read(socket).await?,

@@ -9,6 +9,7 @@ const MAX_PENDING_EVENTS: usize = 64;
 /// An event from an [`IdentitySource`](crate::IdentitySource) or a
 /// [`TrustSource`](crate::TrustSource).
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum IdentityEvent {
     /// A reload found the same certificate and the same key.
     Loaded {

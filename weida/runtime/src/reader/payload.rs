@@ -17,6 +17,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// The reason why a payload could not be read.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+#[non_exhaustive]
 pub enum PayloadError {
     /// The payload exceeds the size limit.
     #[error("the payload exceeds the size limit")]

@@ -46,7 +46,8 @@ pub(super) async fn serve(
     let task = match queue.consume(consumer, handoff).await {
         Ok(task) => task,
         Err(ConsumeError::WrongKind) => return stream.close(codes::UNSUPPORTED).await,
-        Err(ConsumeError::Refused(reason)) => {
+        Err(error) => {
+            let reason = error.to_string();
             let peer = peer.map(tracing::field::display);
             info!(
                 code = "QUE005",

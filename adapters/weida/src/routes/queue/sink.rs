@@ -345,9 +345,10 @@ impl QueueSink {
         let dropped = 0;
         let outcome = match error {
             OfferError::Full => Outcome::Refused(Refusal::QueueFull),
-            OfferError::StoreFull => Outcome::Unavailable,
             OfferError::NoSubscription => Outcome::Published { copies, dropped },
             OfferError::SubscriptionGone => Outcome::Refused(Refusal::Rejected),
+            // The store is full or failing.
+            _ => Outcome::Unavailable,
         };
         self.sink.fail(id, outcome, format!("{path}: {error}"));
     }

@@ -254,9 +254,8 @@ fn describe(cause: DeadLetterCause, envelope: &Envelope) -> (DropCause, String) 
         DeadLetterCause::Unencodable => gateway_required_failure(envelope),
         // The dead-letter queue recognizes overflow by this cause, and evicts it first.
         DeadLetterCause::SubscriptionFull => return (DropCause::StoreFull, cause.to_string()),
-        DeadLetterCause::Requeued(_) | DeadLetterCause::ConnectionsLost(_) => {
-            return (DropCause::AttemptsExhausted, cause.to_string());
-        }
+        // Consumers have requeued the message, or lost their connections with it.
+        _ => return (DropCause::AttemptsExhausted, cause.to_string()),
     };
     match failure {
         SendFailure::Final(Outcome::Refused(refusal), reason) => (refusal.cause(), reason),

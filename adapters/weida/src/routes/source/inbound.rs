@@ -30,23 +30,23 @@ impl ReadErrorExt for ReadError {
     fn reason(self) -> &'static str {
         match self {
             Self::TooLarge => "the payload exceeds the size limit of the route or listener",
-            Self::Malformed => "the message is malformed",
             Self::Incomplete => "the payload is incomplete",
             Self::Stalled => "the sender stalled in the middle of the payload",
+            _ => "the message is malformed",
         }
     }
 
     fn cause(self) -> DropCause {
         match self {
             Self::TooLarge => DropCause::TooLarge,
-            Self::Malformed | Self::Incomplete | Self::Stalled => DropCause::BadPayload,
+            _ => DropCause::BadPayload,
         }
     }
 
     fn refusal(self) -> RefusedCause {
         match self {
             Self::TooLarge => RefusedCause::TooLarge,
-            Self::Malformed | Self::Incomplete | Self::Stalled => RefusedCause::Malformed,
+            _ => RefusedCause::Malformed,
         }
     }
 

@@ -102,7 +102,7 @@ impl UnixRecv {
                 Ok(Some(ChunkEvent::Reset(code))) => self.set_end(Err(RecvError::Reset(code))),
                 Ok(None) => ready!(self.poll_read(cx)),
                 // Invalid framing is a failure, not the end of the payload.
-                Err(_) => self.end_with_connection_error(),
+                Ok(Some(_)) | Err(_) => self.end_with_connection_error(),
             }
         }
     }
