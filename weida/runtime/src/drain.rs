@@ -1,5 +1,6 @@
 //! The ways in which a runtime ends: lingering, draining and closing at once.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -77,7 +78,7 @@ impl Ending for RuntimeParts {
         Box::pin(async move {
             let end = || async {
                 if self.has_undelivered() {
-                    linger(&self).await;
+                    linger(&self, self.shared.config.linger).await;
                 }
                 self.close_now();
             };
@@ -87,11 +88,43 @@ impl Ending for RuntimeParts {
     }
 }
 
-/// Delivers what was sent for at most `linger`, logs what is left, and closes.
-pub(crate) async fn linger(runtime: &RuntimeParts) {
+/// Waits for the accepted requests and then lingers, both within `linger`.
+pub(crate) async fn shutdown(runtime: &RuntimeParts) {
+    let shared = &runtime.shared;
+    let limit = shared.config.linger;
+    let start = shared.exec.now();
+    let requests = finish_requests(runtime, limit).await;
+    if requests > 0 {
+        tracing::warn!(requests, linger = ?limit, "shut down with unanswered requests");
+    }
+    linger(runtime, limit.saturating_sub(shared.exec.now() - start)).await;
+}
+
+/// Refuses new requests, and waits for the accepted ones. Returns how many are left.
+///
+/// Everything else keeps working meanwhile, because a handler may send and receive to find its reply.
+async fn finish_requests(runtime: &RuntimeParts, limit: Duration) -> u64 {
+    let shared = &runtime.shared;
+    shared.refuse_requests();
+    // All connections of a listener have the same table.
+    let mut seen = HashSet::new();
+    for connection in runtime.connections.all() {
+        if seen.insert(Arc::as_ptr(connection.table()).addr()) {
+            connection.table().refuse_queued_requests();
+        }
+    }
+    shared.requests.close();
+    if !shared.requests.is_empty() {
+        let answered = shared.stop.run_until_cancelled(shared.requests.wait());
+        shared.exec.timeout(limit, answered).await;
+    }
+    shared.requests.len() as u64
+}
+
+/// Delivers what was sent for at most `limit`, logs what is left, and closes.
+async fn linger(runtime: &RuntimeParts, limit: Duration) {
     let shared = &runtime.shared;
     runtime.is_lingering.store(true, Ordering::SeqCst);
-    let limit = shared.config.linger;
     let start = shared.exec.now();
     // An outbox may still need a connection, which a draining runtime would not open.
     shared.senders.close();
@@ -101,7 +134,8 @@ pub(crate) async fn linger(runtime: &RuntimeParts) {
     let remaining = limit.saturating_sub(shared.exec.now() - start);
     let messages = deliver(runtime, remaining).await.outstanding;
     if messages > 0 {
-        tracing::warn!(messages, linger = ?limit, "shut down with undelivered messages");
+        let linger = shared.config.linger;
+        tracing::warn!(messages, ?linger, "shut down with undelivered messages");
     }
     close(runtime, shared.config.shutdown_timeout).await;
 }
@@ -116,16 +150,19 @@ pub struct Drained {
     /// Number of transfers that the peer's transport fully acknowledged before the deadline.
     pub delivered: u64,
     /// Number of transfers that were unacknowledged at the deadline, rejected by the peer, or lost
-    /// with their connection, plus messages for disconnected peers.
+    /// with their connection, plus messages for disconnected peers and unanswered requests.
     pub outstanding: u64,
 }
 
-/// Stops accepting new work, waits until the peers have acknowledged all finished transfers, then
-/// closes all connections.
+/// Waits for the accepted requests, stops accepting new work, waits until the peers have
+/// acknowledged all finished transfers, then closes all connections.
 pub(crate) async fn drain(runtime: &RuntimeParts, limit: Duration) -> Drained {
     let shared = &runtime.shared;
     let start = shared.exec.now();
-    let drained = deliver(runtime, limit).await;
+    let unanswered = finish_requests(runtime, limit).await;
+    let remaining = limit.saturating_sub(shared.exec.now() - start);
+    let mut drained = deliver(runtime, remaining).await;
+    drained.outstanding += unanswered;
     let remaining = limit.saturating_sub(shared.exec.now() - start);
     let remaining = remaining.min(shared.config.shutdown_timeout);
     close(runtime, remaining.max(CLOSE_FLUSH_TIMEOUT)).await;

@@ -35,7 +35,8 @@ use crate::totals::{LiveConnection, TransportTotals};
 /// A runtime ends when you call [`shutdown`](Self::shutdown), when its last handle is dropped
 /// (endpoints hold one too), or when its Tokio runtime shuts down. It then keeps delivering what
 /// was sent for up to [`RuntimeConfig::linger`], and logs a warning with the number of messages
-/// that are left. So a program can send and return from `main`.
+/// that are left. So a program can send and return from `main`. Only `shutdown` and `drain` also
+/// wait for the requests that the program is answering.
 ///
 /// A drop returns at once, and the runtime lingers in the background. Only the shutdown of the
 /// Tokio runtime waits for that, or with [`owned`](Self::owned) the exit of the thread that dropped
@@ -295,8 +296,12 @@ impl Runtime {
         Surveyor::new(Arc::clone(&self.guard), tls.into())
     }
 
-    /// Delivers what was sent for up to [`RuntimeConfig::linger`], and then closes like
-    /// [`Runtime::close_now`]. Messages that are left are logged; see [Ending](#ending).
+    /// Waits for the replies to accepted requests and delivers what was sent, for up to
+    /// [`RuntimeConfig::linger`] in total. Then closes like [`Runtime::close_now`]. Requests and
+    /// messages that are left are logged; see [Ending](#ending).
+    ///
+    /// A request that no [`Replier`](crate::Replier) has accepted yet fails with
+    /// [`Error::Rejected`](crate::Error::Rejected), so its sender can safely retry it.
     ///
     /// Unlike [`Runtime::drain`], this also waits for a peer that is not connected yet.
     ///
@@ -311,7 +316,7 @@ impl Runtime {
     ///
     /// Same as [`Runtime::close_now`]. Messages in flight may then be lost.
     pub async fn shutdown(self) {
-        drain::linger(&self.guard).await;
+        drain::shutdown(&self.guard).await;
     }
 
     /// Closes all connections with SHUTDOWN and waits up to [`RuntimeConfig::shutdown_timeout`] for
@@ -331,9 +336,9 @@ impl Runtime {
 
     /// Shuts down within `deadline`, and returns what was delivered.
     ///
-    /// Stops accepting new work and waits up to `deadline` for finished transfers to be
-    /// acknowledged. Then closes like [`Runtime::close_now`] within the remaining time, but allows
-    /// at least 100 ms for sending close packets.
+    /// Finishes the accepted requests like [`Runtime::shutdown`], stops accepting new work, and
+    /// waits for finished transfers to be acknowledged. Then closes like [`Runtime::close_now`]
+    /// within the remaining time, but allows at least 100 ms for sending close packets.
     ///
     /// The result counts transport receipts, not application acknowledgements. Unfinished transfers
     /// are not included. Outbox messages are written if their peer is connected, and count as
@@ -350,7 +355,7 @@ impl Runtime {
     ///
     /// # Cancel safety
     ///
-    /// Same as [`Runtime::close_now`]. After cancellation, the runtime still accepts no new work,
+    /// Same as [`Runtime::close_now`]. After cancellation, the runtime still accepts no new requests,
     /// and the counts are lost.
     pub async fn drain(self, deadline: Duration) -> Drained {
         drain::drain(&self.guard, deadline).await

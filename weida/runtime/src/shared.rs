@@ -24,6 +24,10 @@ pub(crate) struct RuntimeShared {
     pub(crate) tasks: SharedTaskScope,
     /// The tasks of [`spawn_sender`](Self::spawn_sender).
     pub(crate) senders: TaskTracker,
+    /// The requests that a replier has accepted, until their replies are finished.
+    pub(crate) requests: TaskTracker,
+    /// Set when repliers take no more requests.
+    refuses_requests: AtomicBool,
     /// Messages accepted for sending but not yet written.
     pub(crate) pending_writes: PendingWrites,
     /// Limits the disconnect notifications that wait for a full acceptor queue to
@@ -51,6 +55,8 @@ impl RuntimeShared {
             exec,
             config,
             senders: TaskTracker::new(),
+            requests: TaskTracker::new(),
+            refuses_requests: AtomicBool::new(false),
             pending_writes: PendingWrites::default(),
             disconnect_permits: Arc::new(Semaphore::new(disconnect_permits)),
             undelivered: AtomicU64::new(0),
@@ -73,6 +79,14 @@ impl RuntimeShared {
     /// Returns whether the runtime has stopped accepting new work.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn refuses_requests(&self) -> bool {
+        self.refuses_requests.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn refuse_requests(&self) {
+        self.refuses_requests.store(true, Ordering::Relaxed);
     }
 
     /// Checks that a new binding or connection is allowed.

@@ -50,7 +50,13 @@ pub(super) fn deliver_exchange(
 ) -> Option<PendingDelivery> {
     let (stop, code) = match handler {
         Some(EndpointHandler::Replier(queue)) => {
-            return queue.offer(IncomingRequest::new(transfer, reply));
+            let is_refused = transfer.connection_handle().shared().refuses_requests();
+            let request = IncomingRequest::new(transfer, reply);
+            if is_refused {
+                request.refuse_for_shutdown();
+                return None;
+            }
+            return queue.offer(request);
         }
         Some(EndpointHandler::Raw(queue)) => {
             return queue.offer(Incoming::Exchange(IncomingRequest::new(transfer, reply)));

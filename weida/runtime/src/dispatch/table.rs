@@ -134,6 +134,16 @@ impl EndpointTable {
         closing.get(path).cloned()
     }
 
+    /// Refuses the requests that no replier has accepted yet.
+    pub(crate) fn refuse_queued_requests(&self) {
+        for handler in self.handlers.read().values() {
+            if let EndpointHandler::Replier(queue) = handler {
+                std::iter::from_fn(|| queue.try_pop())
+                    .for_each(IncomingRequest::refuse_for_shutdown);
+            }
+        }
+    }
+
     /// Returns the subscription registry, or `None` on a dialed connection.
     pub(crate) fn registry(&self) -> Option<&Arc<SubscriptionRegistry>> {
         self.registry.as_ref()

@@ -41,6 +41,9 @@ impl Replier {
 
     /// Receives the next request. Multiple tasks may call this concurrently.
     ///
+    /// [`Runtime::shutdown`](crate::Runtime::shutdown) waits until the request is answered or
+    /// dropped.
+    ///
     /// ```no_run
     /// # async fn f(replier: weida::Replier) -> weida::Result<()> {
     /// loop {
@@ -63,6 +66,8 @@ impl Replier {
     ///
     /// This method is cancel safe.
     pub async fn accept(&self) -> Result<IncomingRequest> {
-        self.state.receiver.recv().await
+        let mut request = self.state.receiver.recv().await?;
+        request.mark_accepted();
+        Ok(request)
     }
 }

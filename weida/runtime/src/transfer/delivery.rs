@@ -3,6 +3,7 @@
 use std::fmt;
 
 use tokio::time::Instant;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use weida_core::{Error, Result};
 
 use super::failure::{TransferFailure, stop_reason_of};
@@ -22,6 +23,8 @@ pub struct Delivery {
     stream: Option<SendHalf>,
     connection: InUseGuard,
     deadline: Option<Instant>,
+    /// For a reply: makes a shutdown wait until the receipt has arrived, or the connection tracks it.
+    pub(super) unanswered: Option<TaskTrackerToken>,
 }
 
 impl Delivery {
@@ -30,6 +33,7 @@ impl Delivery {
             stream: Some(stream),
             connection,
             deadline,
+            unanswered: None,
         }
     }
 

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::future::Future;
 
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use weida_core::{Error, ErrorCode, Result, StopReason, codes};
 use weida_protocol::DataHeader;
 
@@ -26,6 +27,8 @@ pub struct IncomingRequest {
     connection: Connection,
     /// `None` after a reply or an error has been sent.
     reply: Option<SendHalf>,
+    /// Makes a shutdown wait. The reply inherits it.
+    unanswered: Option<TaskTrackerToken>,
 }
 
 /// The request payload, or a copy of its metadata after the payload was detached.
@@ -40,7 +43,13 @@ impl IncomingRequest {
             connection: body.connection_handle().clone(),
             body: RequestBody::Attached(body),
             reply: Some(reply),
+            unanswered: None,
         }
+    }
+
+    /// Makes a shutdown wait until this request is answered.
+    pub(crate) fn mark_accepted(&mut self) {
+        self.unanswered = Some(self.connection.shared().requests.token());
     }
 
     /// Returns the request's metadata and the authenticated peer.
@@ -146,7 +155,8 @@ impl IncomingRequest {
         }
         let written = stream.write_chunks(&mut [frame.into_bytes()]).await;
         let connection = self.connection.clone();
-        let reply = OutgoingTransfer::new(stream, connection, trace, report);
+        let mut reply = OutgoingTransfer::new(stream, connection, trace, report);
+        reply.unanswered = self.unanswered.take();
         written.map_err(|error| self.connection.send_error(error))?;
         Ok(reply)
     }
@@ -170,7 +180,7 @@ impl IncomingRequest {
     /// # Cancel safety
     ///
     /// Same as [`IncomingRequest::reply`].
-    pub async fn respond(self, body: &[u8]) -> Result<()> {
+    pub async fn respond(self, body: impl AsRef<[u8]>) -> Result<()> {
         self.respond_with(TransferMeta::default(), body).await
     }
 
@@ -190,9 +200,9 @@ impl IncomingRequest {
     /// # Cancel safety
     ///
     /// Same as [`IncomingRequest::reply`].
-    pub async fn respond_with(self, meta: TransferMeta, body: &[u8]) -> Result<()> {
+    pub async fn respond_with(self, meta: TransferMeta, body: impl AsRef<[u8]>) -> Result<()> {
         let mut reply = self.reply(meta).await?;
-        reply.write_all(body).await?;
+        reply.write_all(body.as_ref()).await?;
         reply.finish().map(drop)
     }
 
@@ -216,6 +226,16 @@ impl IncomingRequest {
     /// Rejects the request with a stop code and an error code.
     pub(crate) fn refuse_now(mut self, stop: u64, code: ErrorCode) {
         self.reject(stop, code);
+    }
+
+    /// Rejects the request as a draining runtime does, so that the requester knows that it may retry.
+    pub(crate) fn refuse_for_shutdown(mut self) {
+        if let RequestBody::Attached(body) = &mut self.body {
+            body.stop(codes::SHUTDOWN);
+        }
+        if let Some(mut reply) = self.reply.take() {
+            reply.reset(codes::SHUTDOWN);
+        }
     }
 
     /// Writes ERROR and FIN before stopping the request half, so that the typed error is sent

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use tokio::time::{Instant, Sleep};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use weida_core::{Error, Result, StopReason, TraceContext, codes};
 
 use super::delivery::Delivery;
@@ -34,6 +35,8 @@ pub struct OutgoingTransfer {
     stop: Option<StopReason>,
     /// The handle for the requested report, until it is taken.
     cursors: Option<Cursors>,
+    /// For a reply: makes a shutdown wait. The receipt inherits it.
+    pub(super) unanswered: Option<TaskTrackerToken>,
 }
 
 struct Deadline {
@@ -56,6 +59,7 @@ impl OutgoingTransfer {
             deadline: None,
             stop: None,
             cursors: report.into_cursors(),
+            unanswered: None,
         }
     }
 
@@ -211,7 +215,11 @@ impl OutgoingTransfer {
             return Err(self.connection.loss_error());
         }
         match stream.finish() {
-            Ok(()) => Ok(Delivery::new(stream, self.connection.clone(), at)),
+            Ok(()) => {
+                let mut delivery = Delivery::new(stream, self.connection.clone(), at);
+                delivery.unanswered = self.unanswered.take();
+                Ok(delivery)
+            }
             Err(error) => Err(self.connection.send_error(error)),
         }
     }
