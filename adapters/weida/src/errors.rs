@@ -69,7 +69,9 @@ pub(crate) fn remedy_for_dial(error: &Error) -> Option<&'static str> {
              write the peer's key into the URL (a gateway prints it with `weida-gateway identity \
              show`), or correct its host.",
         ),
-        Error::ConnectionLost(LossCause::IdleTimeout) => Some(remedy::START_SERVER),
+        Error::Unreachable | Error::ConnectionLost(LossCause::IdleTimeout) => {
+            Some(remedy::START_SERVER)
+        }
         _ => None,
     }
 }

@@ -192,6 +192,31 @@ async fn job_that_makes_its_worker_return_from_main_is_dead_lettered() {
 }
 
 #[tokio::test]
+async fn consumers_of_one_runtime_have_their_own_filters_and_clones_close_together() {
+    let client = Client::new();
+    with_queue(QueueKind::Shared, &Arc::default(), async |queue, url| {
+        let consumer = |options| client.runtime.queue_consumer(client.tls.clone(), options);
+        let [valves, lamps] = ["valve", "lamp"]
+            .map(|filter| consumer(ConsumerOptions::default().with_filter(filter)));
+        for (consumer, job) in [(&valves, "valve"), (&lamps, "lamp")] {
+            consumer.connect(url).await.unwrap();
+            queue.enqueue(Message::new(job, job)).await.unwrap();
+        }
+        receive(&lamps.clone(), "lamp").await.ack().await.unwrap();
+        receive(&valves, "valve").await.ack().await.unwrap();
+
+        let (waiting, ()) = tokio::join!(lamps.recv(), lamps.clone().close());
+        assert!(matches!(waiting, Err(weida::Error::NotConnected)));
+        assert!(eventually(|| queue.stats().consumers == 1, TIMEOUT).await);
+
+        let greedy = consumer(ConsumerOptions::default().with_prefetch(1025));
+        let error = greedy.connect(url).await.unwrap_err().to_string();
+        assert!(error.contains("at most 1024"), "{error}");
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn workers_with_one_key_share_a_queue() {
     let first = Client::new();
     let mut second = Client::new();

@@ -33,6 +33,9 @@ pub enum Error {
     /// The endpoint has no usable peer.
     #[error("not connected")]
     NotConnected,
+    /// No connection was established, because the server did not answer.
+    #[error("the server did not answer; check that it is running and that UDP is not blocked")]
+    Unreachable,
     /// The connection was lost before the stream was finished, so the transfer was not delivered.
     #[error("connection lost: {0}")]
     ConnectionLost(LossCause),
@@ -52,7 +55,7 @@ pub enum Error {
     #[error("the endpoint at the path does not support this messaging pattern")]
     Unsupported,
     /// A server could not open a stream to a Unix socket client because the client had no spare
-    /// ("parked") connection open. See `docs/internals/wire-protocol.md#local-transports`.
+    /// ("parked") connection open. See [`Limits::max_parked_reverse`](crate::Limits).
     #[error("the Unix socket peer has no spare connection to receive on")]
     NoParkedConnection,
     /// The peer accepted the request but will not reply. The request may have had an effect.
@@ -124,6 +127,7 @@ impl Error {
                 | Self::NoParkedConnection
                 | Self::Canceled
                 | Self::NotConnected
+                | Self::Unreachable
                 | Self::Full
                 | Self::LimitExceeded(_)
                 | Self::DatagramsUnavailable
@@ -166,7 +170,7 @@ impl From<Error> for io::Error {
             Error::Rejected => io::ErrorKind::ConnectionRefused,
             Error::UnknownEndpoint => io::ErrorKind::NotFound,
             Error::Unsupported | Error::DatagramsUnavailable => io::ErrorKind::Unsupported,
-            Error::Expired => io::ErrorKind::TimedOut,
+            Error::Expired | Error::Unreachable => io::ErrorKind::TimedOut,
             Error::AlreadyRegistered => io::ErrorKind::AlreadyExists,
             Error::Untrusted(_) | Error::Tls(_) => io::ErrorKind::PermissionDenied,
             Error::InvalidAddress(_)
@@ -360,6 +364,7 @@ mod tests {
             Error::InvalidFingerprint("f".into()),
             Error::AlreadyRegistered,
             Error::NotConnected,
+            Error::Unreachable,
             Error::ConnectionLost(LossCause::PeerClosed(Some(reason.clone()))),
             Error::Negotiation("n".into()),
             Error::Protocol("p".into()),
@@ -405,7 +410,7 @@ mod tests {
             .iter()
             .filter(|e| e.is_definite_failure())
             .count();
-        assert_eq!(definite, 12);
+        assert_eq!(definite, 13);
         for unknown in [Error::Indeterminate, Error::NoReply, Error::Expired] {
             assert!(!unknown.is_definite_failure());
         }

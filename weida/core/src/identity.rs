@@ -1,8 +1,9 @@
 //! Peer identities: a public key authenticated by TLS, or a local user reported by the kernel.
 //!
 //! A [`Fingerprint`] is a plain value that can be parsed and compared. A [`PeerIdentity`] is the
-//! result of authentication: only the transport creates one, never from data sent by a peer. See
-//! `docs/internals/decisions/0006-peer-identity.md`.
+//! result of authentication: only the transport creates one, never from data sent by a peer.
+
+// See `docs/internals/decisions/0006-peer-identity.md`.
 
 use std::{fmt, ops::Deref};
 
@@ -14,6 +15,8 @@ use crate::hex::Hex;
 ///
 /// The text form is `sha256:` followed by 64 lowercase hex digits. Parsing also accepts uppercase
 /// digits. A fingerprint does not imply authentication; see [`PeerIdentity`].
+///
+/// With the Cargo feature `serde`, it is serialized in its text form.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint([u8; 32]);
 
@@ -51,6 +54,22 @@ impl fmt::Display for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(TEXT_PREFIX)?;
         Hex(&self.0).fmt(f)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl serde::Serialize for Fingerprint {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl<'de> serde::Deserialize<'de> for Fingerprint {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        Self::from_text(&text)
+            .ok_or_else(|| serde::de::Error::custom("expected `sha256:` and 64 hex digits"))
     }
 }
 

@@ -28,6 +28,8 @@ pub(crate) const TUNNEL_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::
 pub(crate) struct DialTarget {
     pub(crate) addr: Address,
     pub(crate) tls: ClientTls,
+    /// Tells apart several connections to one address. See [`Lane`](crate::pool::Lane).
+    pub(crate) lane: usize,
 }
 
 impl DialTarget {
@@ -299,6 +301,9 @@ impl Drop for CloseOnDrop {
 }
 
 fn handshake_error(crypto: &DialCrypto, error: &ConnectionError) -> Error {
+    if *error == ConnectionError::TimedOut {
+        return Error::Unreachable;
+    }
     crypto
         .failure(error)
         .unwrap_or_else(|| closing::lost_before_fin(&error.clone().into(), None))

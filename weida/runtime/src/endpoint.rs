@@ -110,6 +110,13 @@ patterns! {
     /// Pattern marker for [`Subscriber`].
     Sub / /// Receives published messages that match its filters (PUB/SUB).
     ///
+    /// A subscriber misses the messages that are published while it is disconnected, or while it
+    /// reads too slowly and its buffer at the publisher is full. It is not told. It also gets no
+    /// retained values, only what is published after it has subscribed. To get every message, use a
+    /// [`QueueConsumer`] with a [durable name](ConsumerOptions::durable_name).
+    ///
+    /// Clones take turns at the same messages. For another copy, create another subscriber.
+    ///
     #[doc = include_str!("endpoint/examples/publish.md")]
     Subscriber: subscribe::SubState;
     /// Pattern marker for [`Paired`].

@@ -31,6 +31,48 @@
 //! # }
 //! ```
 //!
+//! # Read from a gateway
+//!
+//! ```no_run
+//! use futures_util::StreamExt;
+//! use weida::{ClientTls, ConsumerOptions, Identity, Runtime, RuntimeConfig, Trust};
+//!
+//! # async fn f(gateway: &str) -> weida::Result<()> {
+//! let runtime = Runtime::new(RuntimeConfig::default())?;
+//! let identity = Identity::load_or_create("me.pem")?;
+//! let tls = ClientTls::new(Trust::by_address()).with_identity(identity);
+//!
+//! // A subscriber gets what is published while it is connected and keeps up.
+//! let subscriber = runtime.subscriber(tls.clone());
+//! subscriber.subscribe("plant.*.temp").await?; // MQTT's `plant/+/temp`
+//! subscriber.connect(&format!("{gateway}/plant")).await?;
+//! let mut readings = subscriber.messages(1 << 20); // at most 1 MiB each
+//! tokio::spawn(async move {
+//!     while let Some(Ok(reading)) = readings.next().await {
+//!         println!("{:?} {:?}", reading.topic(), reading.payload_bytes());
+//!     }
+//! });
+//!
+//! // A request has no timeout of its own.
+//! let requester = runtime.requester(tls.clone());
+//! requester.connect(&format!("{gateway}/devices")).await?;
+//! let reply: Vec<u8> = requester.request("status").await?.collect(1024).await?;
+//!
+//! // A queue keeps each message until a consumer has acknowledged it.
+//! let jobs = runtime.queue_consumer(tls, ConsumerOptions::default().with_prefetch(16));
+//! jobs.connect(&format!("{gateway}/jobs")).await?;
+//! let job = jobs.recv().await?;
+//! match std::fs::write("latest", job.payload()) {
+//!     Ok(()) => job.ack().await?,
+//!     Err(_) => job.requeue(),
+//! }
+//! runtime.shutdown().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Endpoints are like the ends of a channel: clone one to use it in several tasks.
+//!
 //! # Common tasks
 //!
 //! | To | Use |
@@ -44,20 +86,28 @@
 //! | Name an MQTT topic | [`TransferMeta::with_original_topic`], [`IncomingMeta::original_topic`] |
 //! | Keep a key across restarts | `Identity::load_or_create`, with [`ClientTls::with_identity`] |
 //! | Start before the other side | [`Pusher::connect_lazy`], which every client has |
+//! | Read headers and the time of arrival | [`Message::header`], [`Message::received_at`] |
+//! | Stop a service | [`Runtime::shutdown`], which waits for the accepted requests |
 //! | End the program | Return from `main`: the runtime [delivers what was sent](Runtime#ending) |
 //!
 //! Each message is its own stream, a *transfer*, so payloads of any size can be
 //! [streamed](streams). A receiver gets the messages of one topic and connection in order.
-//! `docs/reference/glossary.md` in the repository defines the project's terms.
+//!
+//! # Cargo features
+//!
+//! | Feature | Adds |
+//! | --- | --- |
+//! | `generate` (default) | `Identity::generate` and `Identity::load_or_create` |
+//! | `cli` (default) | The `weida` command. A library needs no more than `generate`. |
+//! | `tower` | The module `service` |
+//! | `blocking` | The module `blocking`, with synchronous endpoints |
+//! | `serde` | `Serialize` and `Deserialize` for [`Fingerprint`] |
 //!
 //! # The crate on crates.io
 //!
-//! This is an independent implementation that is wire-compatible with the `weida` crate on
-//! crates.io (0.1.0-alpha.11). `cargo install weida` and a crates.io dependency give you that
-//! crate, not this one. In a clone of this repository, run
-//! `cargo install --locked --path weida/runtime` for the command, or use a path dependency on that
-//! directory for the library. `docs/guides/migrating-from-alpha-11.md` lists the differences. The
-//! names in the modules below can also be imported from the crate root, where that crate has them.
+//! This is an independent implementation that is wire-compatible with version 0.1.0-alpha.11 of the
+//! `weida` crate on crates.io. That version lacks much of this API. The names in the modules below
+//! can also be imported from the crate root, where that version has them.
 
 // The modules form layers. Each uses only those listed before it:
 //

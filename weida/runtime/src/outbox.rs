@@ -95,12 +95,12 @@ impl Outbox {
                     }
                 }
                 Selection::Reconnecting => {}
-                Selection::GaveUp(error) => return Err(send_error(error)),
+                Selection::GaveUp(error) => return Err(error),
                 Selection::Empty => return Err(Error::NotConnected),
             }
         }
         if let Some(error) = self.dialer.terminal_error() {
-            return Err(send_error(error));
+            return Err(error);
         }
         self.enqueue(meta, body).await
     }
@@ -158,7 +158,7 @@ impl Outbox {
                 OutboxFull::Block => {}
             }
             if let Some(error) = self.dialer.terminal_error() {
-                return Err(send_error(error));
+                return Err(error);
             }
             tokio::select! {
                 () = capacity_freed => {}
@@ -272,12 +272,4 @@ async fn write(
     let stream = start_stream(connection, slot.path(), head, Some(body)).await?;
     connection.track_receipt(stream);
     Ok(())
-}
-
-/// Converts the last dial error to the error that `send` returns once no address remains.
-fn send_error(error: Error) -> Error {
-    match error {
-        error @ (Error::ConnectionLost(_) | Error::LimitExceeded(_)) => error,
-        _ => Error::ConnectionLost(LossCause::PeerClosed(None)),
-    }
 }

@@ -1,9 +1,10 @@
 //! Pool of dialed connections, keyed by authority, TLS configuration, expected key and path.
 //!
 //! Endpoints share a connection only if all parts of the key are equal. Using one connection per
-//! path also keeps a stalled path from blocking others.
+//! path also keeps a stalled path from blocking others. A connection has only one receiver for
+//! its path, so each further subscriber or consumer gets a connection in another [`Lane`].
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -22,6 +23,20 @@ use crate::tls::ClientTls;
 pub(crate) struct ConnectionPool {
     pub(crate) connector: Connector,
     entries: Mutex<Entries>,
+    /// The targets for which a [`Lane`] exists.
+    lanes: Mutex<HashSet<DialTarget>>,
+}
+
+/// The right to be the only endpoint that receives on the connections to a target.
+pub(crate) struct Lane {
+    pool: Arc<ConnectionPool>,
+    target: DialTarget,
+}
+
+impl Drop for Lane {
+    fn drop(&mut self) {
+        self.pool.lanes.lock().remove(&self.target);
+    }
 }
 
 type Entries = HashMap<DialTarget, Arc<PooledConnection>>;
@@ -74,7 +89,21 @@ impl ConnectionPool {
         Arc::new(Self {
             connector,
             entries: Mutex::default(),
+            lanes: Mutex::default(),
         })
+    }
+
+    /// Moves `target` to its lowest free lane, which may still have an unused connection.
+    pub(crate) fn reserve_lane(self: &Arc<Self>, target: &mut DialTarget) -> Lane {
+        let mut lanes = self.lanes.lock();
+        while lanes.contains(target) {
+            target.lane += 1;
+        }
+        lanes.insert(target.clone());
+        Lane {
+            pool: Arc::clone(self),
+            target: target.clone(),
+        }
     }
 
     /// Leases the connection for `target`, dialing one if necessary.

@@ -37,6 +37,12 @@ impl<T: Send + 'static> EndpointReader<T> {
         }
     }
 
+    /// Returns whether the reader holds no transfer.
+    #[cfg(feature = "tower")]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.unread.is_empty() && self.reader.is_empty()
+    }
+
     /// Returns the next transfer that has been read. `recv` receives further ones.
     ///
     /// With [`ReadOrder::Any`], a transfer comes with a permit, and counts toward the share of its
@@ -109,13 +115,7 @@ impl MessageReader {
             let read = reader.next(max_bytes, false, &recv).await?;
             let acker = Acker::new(&read.transfer, None);
             match read.payload {
-                Ok(payload) => {
-                    return Ok(Message {
-                        transfer: read.transfer,
-                        payload: payload.into(),
-                        acker,
-                    });
-                }
+                Ok(payload) => return Ok(Message::new(read.transfer, payload.into(), acker)),
                 Err(PayloadError::TooLarge) => {
                     tracing::warn!(max_bytes, "rejected a message that is too large");
                     drop(acker.reject());

@@ -31,21 +31,23 @@
 //! ```
 
 use std::fmt::Display;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tower_service::Service;
 use weida_core::{Error, ErrorCode, Result};
 
 use crate::connection::Connection;
 use crate::endpoint::{Replier, Requester};
 use crate::reader::{EndpointReader, ReadOrder, ReadPermit};
-use crate::transfer::{IncomingMeta, IncomingRequest, TransferMeta};
+use crate::transfer::{IncomingMeta, IncomingRequest, TransferMeta, impl_message_accessors};
 
 /// Maximum size of a reply that a [`Requester`] reads as a service, in bytes.
 pub const MAX_REPLY_BYTES: usize = 64 << 20;
@@ -64,6 +66,19 @@ pub struct IncomingMessage {
     pub meta: IncomingMeta,
     /// The payload.
     pub payload: Bytes,
+}
+
+impl IncomingMessage {
+    /// Returns the topic, headers, sender and other metadata.
+    pub fn meta(&self) -> &IncomingMeta {
+        &self.meta
+    }
+
+    fn bytes(&self) -> &Bytes {
+        &self.payload
+    }
+
+    impl_message_accessors!();
 }
 
 /// A request or a reply to send. Bytes and strings convert to one without metadata.
@@ -128,8 +143,12 @@ impl Replier {
     ///
     /// Calls run concurrently, in the task that awaits this method: up to 128 for one peer, and 256
     /// in total. Beyond that, each further peer still gets one. A call is dropped if its requester
-    /// cancels. If it fails, the error is logged and the requester gets [`Error::NoReply`]. A
+    /// cancels. If it fails or panics, that is logged and its requester gets [`Error::NoReply`]. A
     /// request of more than `max_bytes` gets [`Error::Rejected`].
+    ///
+    /// [`Runtime::shutdown`](crate::Runtime::shutdown) waits for the running calls, so keep polling
+    /// the future until then, for example in a task. To stop only this service, use
+    /// [`serve_with_shutdown`](Self::serve_with_shutdown).
     ///
     /// # Errors
     ///
@@ -138,7 +157,44 @@ impl Replier {
     /// # Cancel safety
     ///
     /// Dropping the future drops the running calls, whose requesters get [`Error::NoReply`].
-    pub fn serve<'a, S>(&'a self, max_bytes: usize, service: S) -> BoxFuture<'a, Result<()>>
+    pub fn serve<'a, S>(&self, max_bytes: usize, service: S) -> BoxFuture<'a, Result<()>>
+    where
+        S: Service<IncomingMessage> + Send + 'a,
+        S::Future: Send,
+        S::Response: Into<OutgoingMessage>,
+        S::Error: Display,
+    {
+        self.serve_with_shutdown(max_bytes, service, pending::<()>())
+    }
+
+    /// Like [`serve`](Self::serve), but also ends after `signal` has completed. It then answers the
+    /// requests that it has accepted, however long that takes. Meanwhile, new ones get
+    /// [`Error::Rejected`], so their senders can safely retry them.
+    ///
+    /// ```no_run
+    /// # use weida::service::IncomingMessage;
+    /// # async fn f(runtime: weida::Runtime, replier: weida::Replier) -> weida::Result<()> {
+    /// let echo = tower::service_fn(async |request: IncomingMessage| {
+    ///     Ok::<_, weida::Error>(request.payload_bytes())
+    /// });
+    /// replier.serve_with_shutdown(1 << 20, echo, tokio::signal::ctrl_c()).await?;
+    /// runtime.shutdown().await;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Same as [`serve`](Self::serve).
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`serve`](Self::serve).
+    pub fn serve_with_shutdown<'a, S>(
+        &self,
+        max_bytes: usize,
+        service: S,
+        signal: impl Future + Send + 'a,
+    ) -> BoxFuture<'a, Result<()>>
     where
         S: Service<IncomingMessage> + Send + 'a,
         S::Future: Send,
@@ -147,10 +203,18 @@ impl Replier {
     {
         // Without the box, the compiler cannot prove that a task which serves a tower stack is
         // `Send`.
-        Box::pin(self.answer_all(max_bytes, service))
+        Box::pin(
+            self.clone()
+                .answer_all(max_bytes, service, signal.map(drop)),
+        )
     }
 
-    async fn answer_all<S>(&self, max_bytes: usize, mut service: S) -> Result<()>
+    async fn answer_all<S>(
+        self,
+        max_bytes: usize,
+        mut service: S,
+        signal: impl Future<Output = ()>,
+    ) -> Result<()>
     where
         S: Service<IncomingMessage>,
         S::Response: Into<OutgoingMessage>,
@@ -158,20 +222,32 @@ impl Replier {
     {
         let mut reader = EndpointReader::new(ReadOrder::Any, MAX_CALLS_PER_PEER);
         let mut calls = FuturesUnordered::new();
-        let accept = || async {
-            let mut request = self.accept().await?;
-            Ok((request.take_body(), request))
-        };
-        loop {
+        let mut signal = pin!(signal);
+        let mut is_stopping = false;
+        while !(is_stopping && calls.is_empty() && reader.is_empty()) {
             let is_full = calls.len() >= MAX_CALLS;
+            let replier = &self;
+            let accept = move || async move {
+                loop {
+                    let mut request = replier.accept().await?;
+                    if !is_stopping {
+                        return Ok((request.take_body(), request));
+                    }
+                    request.refuse_for_shutdown();
+                }
+            };
             let next = async {
                 let ready = poll_fn(|cx| service.poll_ready(cx).map_err(service_failure));
                 ready.await?;
                 // Receiving fails only when the runtime has shut down.
-                Ok::<_, Error>(reader.next(max_bytes, is_full, &accept).await.ok())
+                Ok::<_, Error>(reader.next(max_bytes, is_full, accept).await.ok())
             };
             let read = tokio::select! {
                 biased;
+                () = &mut signal, if !is_stopping => {
+                    is_stopping = true;
+                    continue;
+                }
                 Some(()) = calls.next() => continue,
                 read = next => read?,
             };
@@ -185,10 +261,23 @@ impl Replier {
             };
             let connection = read.transfer.connection_handle().clone();
             let meta = read.transfer.meta().clone();
-            let call = service.call(IncomingMessage { meta, payload });
-            calls.push(answer(request, permit, connection, call));
+            let message = IncomingMessage { meta, payload };
+            match catch_unwind(AssertUnwindSafe(|| service.call(message))) {
+                Ok(call) => calls.push(answer(request, permit, connection, call)),
+                Err(_) => log_panic(),
+            }
         }
+        // These would get NO_REPLY when the replier is dropped, which leaves their outcome unknown.
+        while let Some(Ok(request)) = self.accept().now_or_never() {
+            request.refuse_for_shutdown();
+        }
+        Ok(())
     }
+}
+
+/// Logs a panic of the service. The panic hook has already reported its message.
+fn log_panic() {
+    tracing::error!("the service panicked while it answered a request");
 }
 
 fn service_failure(error: impl Display) -> Error {
@@ -207,7 +296,10 @@ async fn answer<R: Into<OutgoingMessage>, E: Display>(
     };
     let reply: Result<OutgoingMessage, ()> = tokio::select! {
         biased;
-        reply = call => reply,
+        reply = AssertUnwindSafe(call).catch_unwind() => match reply {
+            Ok(reply) => reply,
+            Err(_) => return log_panic(),
+        },
         () = request.canceled() => return,
     };
     // Dropping the request sends NO_REPLY.

@@ -29,7 +29,7 @@ use crate::connection::{Connection, EncodedHead};
 use crate::cursor::RequestedReport;
 use crate::dial::DialTarget;
 use crate::dispatch::ServedConnection;
-use crate::pool::{ConnectionPool, Lease};
+use crate::pool::{ConnectionPool, Lane, Lease};
 use crate::radio::TopicTable;
 use crate::reconnect::{GiveUp, PeerEvent, PeerEventSender, PeerEvents};
 use crate::shared::RuntimeShared;
@@ -45,9 +45,6 @@ mod watcher;
 pub(crate) use methods::impl_client_methods;
 pub(crate) use selector::PeerSelector;
 pub(crate) use watcher::SlotWatcher;
-
-/// The loss cause of a slot that has never been connected.
-const UNANSWERED: LossCause = LossCause::IdleTimeout;
 
 /// The future returned by [`ConnectionHook::install`].
 pub(crate) type InstallFuture<'a> = Pin<Box<dyn Future<Output = Result<()>> + Send + 'a>>;
@@ -70,6 +67,12 @@ pub(crate) trait ConnectionHook: Send + Sync + 'static {
     /// spare ("parked") connections to the server.
     fn receives_streams(&self) -> bool {
         true
+    }
+
+    /// Returns whether the endpoint opens a connection of its own if another one already receives
+    /// at the address.
+    fn needs_lane(&self) -> bool {
+        false
     }
 }
 
@@ -96,6 +99,8 @@ struct SlotSet {
 pub(crate) struct AddressSlot {
     url: Arc<str>,
     target: DialTarget,
+    /// Released when the slot no longer receives on a connection.
+    lane: Mutex<Option<Lane>>,
     /// Pre-encoded preamble and header for transfers without metadata.
     plain_head: EncodedHead,
     state: Mutex<SlotState>,
@@ -105,29 +110,31 @@ pub(crate) struct AddressSlot {
 
 enum SlotState {
     Live(Lease),
-    /// Reconnecting after a loss with this cause.
-    Reconnecting(LossCause),
+    /// Reconnecting after a loss with this cause, or connecting for the first time.
+    Reconnecting(Option<LossCause>),
     GaveUp(SlotFailure),
 }
 
 /// The reason why a slot gave up, which later operations report.
 #[derive(Clone, Debug)]
 enum SlotFailure {
-    Lost(LossCause),
+    /// The policy allows no further attempt. There is no cause if none has ever succeeded.
+    Lost(Option<LossCause>),
     Limit(CloseReason),
     PeerChanged(Option<Fingerprint>),
-    /// The first connection has failed with this error, which a retry would repeat.
-    NeverConnected(Arc<Error>),
+    /// An attempt has failed with this error, which a retry would repeat.
+    Permanent(Arc<Error>),
 }
 
 impl SlotFailure {
     fn error(&self) -> Error {
         match self {
-            Self::Lost(cause) => Error::ConnectionLost(cause.clone()),
+            Self::Lost(cause) => disconnected_error(cause.clone()),
             Self::Limit(reason) => Error::LimitExceeded(Some(reason.clone())),
             Self::PeerChanged(Some(presented)) => Error::Untrusted(*presented),
             Self::PeerChanged(None) => Error::Tls("the peer presented no key".into()),
-            Self::NeverConnected(error) => match &**error {
+            Self::Permanent(error) => match &**error {
+                Error::Runtime(text) => Error::Runtime(text.clone()),
                 Error::Tls(text) => Error::Tls(text.clone()),
                 Error::Negotiation(text) => Error::Negotiation(text.clone()),
                 Error::Protocol(text) => Error::Protocol(text.clone()),
@@ -138,6 +145,11 @@ impl SlotFailure {
             },
         }
     }
+}
+
+/// Returns the error for an address that has lost its connection, or has never had one.
+fn disconnected_error(cause: Option<LossCause>) -> Error {
+    cause.map_or(Error::Unreachable, Error::ConnectionLost)
 }
 
 /// Result of selecting a connection.
@@ -222,15 +234,28 @@ impl Dialer {
             return Err(Error::Unsupported);
         }
         let plain_head = TransferMeta::default().frame(addr.path(), &RequestedReport::None)?;
-        let target = DialTarget {
+        let mut target = DialTarget {
             addr,
             tls: set.tls.clone(),
+            lane: 0,
         };
+        let mut lane = None;
+        if set.hook.as_ref().is_some_and(|hook| hook.needs_lane()) {
+            let is_receiving = |slot: &Arc<AddressSlot>| {
+                slot.target.addr == target.addr && slot.lane.lock().is_some()
+            };
+            if set.slots.read().iter().any(is_receiving) {
+                // A subscriber would get every message twice.
+                return Err(Error::AlreadyRegistered);
+            }
+            lane = Some(set.pool.reserve_lane(&mut target));
+        }
         Ok(Arc::new(AddressSlot {
             url: url.into(),
             target,
+            lane: Mutex::new(lane),
             plain_head,
-            state: Mutex::new(SlotState::Reconnecting(UNANSWERED)),
+            state: Mutex::new(SlotState::Reconnecting(None)),
             redials: AtomicU64::new(0),
             stop: set.stop.child_token(),
         }))
@@ -340,16 +365,55 @@ impl Dialer {
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
-}
 
-impl Drop for Dialer {
-    fn drop(&mut self) {
+    /// Receives with `try_next` and `next`, until the runtime shuts down or all slots have given up.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe if `next` is.
+    pub(crate) async fn recv<T, F: Future<Output = Option<T>>>(
+        &self,
+        try_next: impl Fn() -> Option<T>,
+        next: impl Fn() -> F,
+    ) -> Result<T> {
+        if let Some(item) = try_next() {
+            return Ok(item);
+        }
+        let mut changes = self.changes();
+        loop {
+            changes.borrow_and_update();
+            if let Some(error) = self.terminal_error() {
+                // Deliver messages that arrived before the close.
+                return try_next().ok_or(error);
+            }
+            if self.0.stop.is_cancelled() {
+                return Err(Error::NotConnected);
+            }
+            tokio::select! {
+                biased;
+                item = next() => return item.ok_or(Error::NotConnected),
+                () = self.shared().stop.cancelled() => {
+                    return Err(Error::ConnectionLost(LossCause::LocallyClosed));
+                }
+                Ok(()) = changes.changed() => {}
+            }
+        }
+    }
+
+    /// Removes all slots for good.
+    pub(crate) fn close(&self) {
         self.0.stop.cancel();
         let slots = std::mem::take(&mut *self.0.slots.write());
         for slot in slots {
             self.0.retire(&slot);
         }
         self.0.notify_changed();
+    }
+}
+
+impl Drop for Dialer {
+    fn drop(&mut self) {
+        self.close();
     }
 }
 
@@ -388,16 +452,17 @@ impl SlotSet {
         last
     }
 
-    /// Returns the loss cause of a slot that is reconnecting.
-    fn loss_cause(&self) -> LossCause {
+    /// Returns the error for an operation that has waited in vain for a connection.
+    fn timeout_error(&self) -> Error {
         let slots = self.slots.read();
-        slots
-            .iter()
-            .find_map(|slot| match &*slot.state.lock() {
-                SlotState::Reconnecting(cause) => Some(cause.clone()),
-                SlotState::Live(_) | SlotState::GaveUp(_) => None,
-            })
-            .unwrap_or(LossCause::IdleTimeout)
+        let cause = slots.iter().find_map(|slot| match &*slot.state.lock() {
+            SlotState::Reconnecting(cause) => Some(cause.clone()),
+            SlotState::Live(_) | SlotState::GaveUp(_) => None,
+        });
+        cause.map_or(
+            Error::ConnectionLost(LossCause::IdleTimeout),
+            disconnected_error,
+        )
     }
 
     async fn install(&self, lease: &Lease) -> Result<()> {
@@ -440,13 +505,17 @@ impl SlotSet {
     }
 
     fn give_up(&self, slot: &AddressSlot, failure: SlotFailure, reason: GiveUp) {
-        *slot.state.lock() = SlotState::GaveUp(failure);
-        self.notify_changed();
         tracing::info!(url = %slot.url, reason = ?reason, "stopped reconnecting");
+        *slot.lane.lock() = None;
+        // With the lock held, the event and the error of later operations appear together.
+        let mut state = slot.state.lock();
+        *state = SlotState::GaveUp(failure);
         self.events.emit(PeerEvent::GaveUp {
             url: Arc::clone(&slot.url),
             why: reason,
         });
+        drop(state);
+        self.notify_changed();
     }
 
     /// Stops a slot that was removed.
@@ -454,10 +523,12 @@ impl SlotSet {
         slot.stop.cancel();
         let before = std::mem::replace(
             &mut *slot.state.lock(),
-            SlotState::Reconnecting(LossCause::LocallyClosed),
+            SlotState::Reconnecting(Some(LossCause::LocallyClosed)),
         );
         if let SlotState::Live(lease) = before {
             self.uninstall(lease.connection(), slot.path(), true);
+            // A slot that is still connecting keeps its lane until its task has ended.
+            *slot.lane.lock() = None;
         }
     }
 

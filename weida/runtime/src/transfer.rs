@@ -20,6 +20,8 @@ pub use exchange::{IncomingRequest, ReplyStream};
 pub use failure::TransferFailure;
 pub use incoming::IncomingTransfer;
 pub(crate) use message::AckListener;
+#[cfg(any(feature = "blocking", feature = "tower"))]
+pub(crate) use message::impl_message_accessors;
 pub use message::{Acker, Message};
 pub use meta::{Gap, IncomingMeta, TransferMeta, new_trace};
 pub use origin::{Claim, ClientId, ForwardedKey, Principal};

@@ -1,9 +1,10 @@
 //! A complete message that the receiver acknowledges.
 
+use bytes::Bytes;
 use weida_core::Result;
 
 use super::wait::BlockingExecutor;
-use crate::transfer::IncomingMeta;
+use crate::transfer::{IncomingMeta, impl_message_accessors};
 
 /// A blocking [`weida::Message`](crate::Message). Dropping it requeues it.
 #[derive(Debug)]
@@ -18,10 +19,11 @@ impl Message {
         self.inner.meta()
     }
 
-    /// Returns the payload.
-    pub fn payload(&self) -> &[u8] {
-        self.inner.payload()
+    fn bytes(&self) -> &Bytes {
+        self.inner.bytes()
     }
+
+    impl_message_accessors!();
 
     /// Reports the message as processed, and waits until the sender has received that report.
     ///

@@ -53,7 +53,7 @@ impl Pusher {
     ///
     /// See [`weida::Pusher::send`](crate::Pusher::send) and the [module documentation](super).
     /// After a timeout, the message has not been sent completely.
-    pub fn send(&self, body: &[u8]) -> Result<()> {
+    pub fn send(&self, body: impl AsRef<[u8]>) -> Result<()> {
         self.send_with(TransferMeta::default(), body)
     }
 
@@ -62,8 +62,8 @@ impl Pusher {
     /// # Errors
     ///
     /// See [`Pusher::send`].
-    pub fn send_with(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
-        self.wait.run(self.inner.send_with(meta, body))
+    pub fn send_with(&self, meta: TransferMeta, body: impl AsRef<[u8]>) -> Result<()> {
+        self.wait.run(self.inner.send_with(meta, body.as_ref()))
     }
 }
 

@@ -38,7 +38,7 @@ impl QueueProducer {
     ///
     /// See [`weida::QueueProducer::send`](crate::QueueProducer::send) and the
     /// [module documentation](super). After a timeout, the queue may have the message.
-    pub fn send(&self, body: &[u8]) -> Result<Acknowledgement> {
+    pub fn send(&self, body: impl AsRef<[u8]>) -> Result<Acknowledgement> {
         self.send_with(TransferMeta::default(), body)
     }
 
@@ -47,8 +47,8 @@ impl QueueProducer {
     /// # Errors
     ///
     /// See [`QueueProducer::send`].
-    pub fn send_with(&self, meta: TransferMeta, body: &[u8]) -> Result<Acknowledgement> {
-        self.wait.run(self.inner.send_with(meta, body))
+    pub fn send_with(&self, meta: TransferMeta, body: impl AsRef<[u8]>) -> Result<Acknowledgement> {
+        self.wait.run(self.inner.send_with(meta, body.as_ref()))
     }
 }
 

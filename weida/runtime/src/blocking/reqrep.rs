@@ -56,7 +56,7 @@ impl Requester {
     /// See [`weida::Requester::request`](crate::Requester::request) and the
     /// [module documentation](super). A timeout cancels the reply, but the request may have had an
     /// effect.
-    pub fn request(&self, body: &[u8]) -> Result<IncomingTransfer> {
+    pub fn request(&self, body: impl AsRef<[u8]>) -> Result<IncomingTransfer> {
         self.request_with(TransferMeta::default(), body)
     }
 
@@ -65,8 +65,14 @@ impl Requester {
     /// # Errors
     ///
     /// See [`Requester::request`].
-    pub fn request_with(&self, meta: TransferMeta, body: &[u8]) -> Result<IncomingTransfer> {
-        let reply = self.wait.run(self.inner.request_with(meta, body))?;
+    pub fn request_with(
+        &self,
+        meta: TransferMeta,
+        body: impl AsRef<[u8]>,
+    ) -> Result<IncomingTransfer> {
+        let reply = self
+            .wait
+            .run(self.inner.request_with(meta, body.as_ref()))?;
         Ok(IncomingTransfer::new(reply, &self.wait))
     }
 }

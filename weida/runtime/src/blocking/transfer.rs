@@ -303,9 +303,9 @@ impl IncomingRequest {
     /// # Errors
     ///
     /// See [`IncomingRequest::reply`] and [`OutgoingTransfer::finish`].
-    pub fn answer(self, body: &[u8]) -> Result<()> {
+    pub fn answer(self, body: impl AsRef<[u8]>) -> Result<()> {
         let mut reply = self.reply(TransferMeta::default())?;
-        reply.write_all(body).map_err(Error::from)?;
+        reply.write_all(body.as_ref()).map_err(Error::from)?;
         reply.finish().map(drop)
     }
 

@@ -107,9 +107,9 @@ impl Consumer {
     ///
     /// If the future is dropped before the stream is opened, nothing is sent. After that, dropping
     /// it resets the transfer, which the consumer may have partly read.
-    pub async fn deliver(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
+    pub async fn deliver(&self, meta: TransferMeta, body: impl AsRef<[u8]>) -> Result<()> {
         let mut transfer = self.open(meta).await?;
-        transfer.write_all(body).await?;
+        transfer.write_all(body.as_ref()).await?;
         drop(transfer.finish()?);
         Ok(())
     }

@@ -150,12 +150,12 @@ impl BusMember {
     /// # Errors
     ///
     /// Returns [`Error::LimitExceeded`], without sending anything, if `body` exceeds the byte
-    /// limit.
+    /// limit. Returns the cause if reconnection was abandoned for all members.
     ///
     /// # Cancel safety
     ///
     /// This method is cancel safe. It never waits.
-    pub async fn send(&self, body: &[u8]) -> Result<usize> {
+    pub async fn send(&self, body: impl AsRef<[u8]>) -> Result<usize> {
         self.send_with(TransferMeta::default(), body).await
     }
 
@@ -172,7 +172,11 @@ impl BusMember {
         clippy::unused_async,
         reason = "the released weida API declares this method async"
     )]
-    pub async fn send_with(&self, mut meta: TransferMeta, body: &[u8]) -> Result<usize> {
+    pub async fn send_with(&self, mut meta: TransferMeta, body: impl AsRef<[u8]>) -> Result<usize> {
+        if let Some(error) = self.dialer().terminal_error() {
+            return Err(error);
+        }
+        let body = body.as_ref();
         let members = &self.state.members;
         if body.len() > members.budget_bytes {
             return Err(Error::LimitExceeded(None));

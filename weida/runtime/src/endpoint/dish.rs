@@ -121,6 +121,8 @@ impl Dish {
     ///
     /// - [`Error::LimitExceeded`] if the last remaining radio closed the connection because of too
     ///   many filters.
+    /// - The cause if reconnection was abandoned for all addresses, such as
+    ///   [`Error::Untrusted`](crate::Error::Untrusted) after the peer's key has changed.
     /// - [`Error::ConnectionLost`] if the runtime has shut down.
     ///
     /// # Cancel safety
@@ -131,8 +133,7 @@ impl Dish {
     /// [`Error::LimitExceeded`]: crate::Error::LimitExceeded
     pub async fn recv(&self) -> Result<Received> {
         let inbox = &self.state.inbox;
-        self.state
-            .client
+        self.dialer()
             .recv(|| inbox.try_next(), || inbox.next())
             .await
     }

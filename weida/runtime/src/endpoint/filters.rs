@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use weida_core::{Error, Filter, LossCause, Result};
+use weida_core::{Error, Filter, Result};
 
 use crate::connection::{Connection, ConnectionId};
 use crate::dispatch::{EndpointHandler, ServedConnection};
@@ -42,34 +42,6 @@ impl FilterClient {
         self.check_filter_limit()?;
         let has_unix_peer = self.dialer.has_unix_address();
         self.filters.subscribe(filter, options, has_unix_peer).await
-    }
-
-    /// Receives with `try_next` and `next` until the runtime shuts down or the last peer closes
-    /// because of too many filters.
-    pub(super) async fn recv<T, F: Future<Output = Option<T>>>(
-        &self,
-        try_next: impl Fn() -> Option<T>,
-        next: impl Fn() -> F,
-    ) -> Result<T> {
-        if let Some(item) = try_next() {
-            return Ok(item);
-        }
-        let mut changes = self.dialer.changes();
-        loop {
-            changes.borrow_and_update();
-            if let Err(error) = self.check_filter_limit() {
-                // Deliver messages that arrived before the close.
-                return try_next().ok_or(error);
-            }
-            tokio::select! {
-                biased;
-                item = next() => return item.ok_or(Error::NotConnected),
-                () = self.dialer.shared().stop.cancelled() => {
-                    return Err(Error::ConnectionLost(LossCause::LocallyClosed));
-                }
-                Ok(()) = changes.changed() => {}
-            }
-        }
     }
 
     /// Fails if the last remaining peer closed the connection because of too many filters.
@@ -291,6 +263,10 @@ impl ConnectionHook for FilterSet {
 
     fn sends_filters(&self) -> bool {
         !self.state.lock().filters.is_empty()
+    }
+
+    fn needs_lane(&self) -> bool {
+        true
     }
 }
 

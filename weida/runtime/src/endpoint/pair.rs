@@ -208,7 +208,7 @@ impl Paired {
     /// A dialing end waits like [`Peer::open`](crate::Peer::open). A bound end waits without a
     /// timeout until it has received a transfer from a peer. On a Unix socket, it then waits up to
     /// [`Limits::header_timeout_ms`](crate::Limits::header_timeout_ms) for the peer to open a spare
-    /// ("parked") connection; see `docs/internals/wire-protocol.md#local-transports`.
+    /// ("parked") connection.
     ///
     /// # Errors
     ///
@@ -262,7 +262,7 @@ impl Paired {
     ///
     /// If the future is dropped before the first byte is written, nothing is sent. After that,
     /// dropping it resets the transfer.
-    pub async fn send(&self, body: &[u8]) -> Result<()> {
+    pub async fn send(&self, body: impl AsRef<[u8]>) -> Result<()> {
         self.send_with(TransferMeta::default(), body).await
     }
 
@@ -275,7 +275,8 @@ impl Paired {
     /// # Cancel safety
     ///
     /// Same as [`Paired::send`].
-    pub async fn send_with(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
+    pub async fn send_with(&self, meta: TransferMeta, body: impl AsRef<[u8]>) -> Result<()> {
+        let body = body.as_ref();
         let (registration, slot, plain_head) = match &self.state.end {
             PairSide::Dialing { outbox, .. } => return outbox.send(meta, body).await,
             PairSide::Bound {
@@ -307,13 +308,19 @@ impl Paired {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::ConnectionLost`] if the runtime has shut down.
+    /// Returns [`Error::ConnectionLost`] if the runtime has shut down, or the cause if the dialing
+    /// end has abandoned reconnection.
     ///
     /// # Cancel safety
     ///
     /// This method is cancel safe.
     pub async fn recv(&self) -> Result<IncomingTransfer> {
-        self.state.receiver.recv().await
+        let receiver = &self.state.receiver;
+        let Some(dialer) = self.dialer() else {
+            return receiver.recv().await;
+        };
+        let queue = &receiver.queue;
+        dialer.recv(|| queue.try_pop(), || queue.pop()).await
     }
 
     /// Waits until the bound end has a peer.

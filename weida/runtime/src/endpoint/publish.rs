@@ -60,8 +60,7 @@ impl Publisher {
     ///
     /// `decide` runs on the subscriber's connection task, one call at a time, and must not block. A
     /// panic declines the filter. Base the decision on the authenticated peer and the path: the
-    /// subscriber chooses the filter, so it is not a credential. See
-    /// `docs/internals/decisions/0007-subscription-verdicts.md`.
+    /// subscriber chooses the filter, so it is not a credential.
     ///
     /// ```no_run
     /// # use weida::{Fingerprint, Listener};
@@ -225,6 +224,13 @@ impl Publisher {
     /// Returns the number of filters at this path, summed over all connections.
     pub fn filter_count(&self) -> usize {
         self.state.attachment.path().filter_count()
+    }
+
+    /// Returns one of the admitted filters for which `predicate` is true. This visits every filter,
+    /// and publishing waits meanwhile.
+    #[doc(hidden)]
+    pub fn find_filter(&self, predicate: fn(&str) -> bool) -> Option<String> {
+        self.state.attachment.path().find_filter(predicate)
     }
 
     /// Returns whether there are subscribers, and all of them would miss a payload of this size

@@ -105,7 +105,7 @@ impl Pusher {
     /// # Cancel safety
     ///
     /// Same as [`Peer::send`](crate::Peer::send).
-    pub async fn send(&self, body: &[u8]) -> Result<()> {
+    pub async fn send(&self, body: impl AsRef<[u8]>) -> Result<()> {
         self.send_with(TransferMeta::default(), body).await
     }
 
@@ -125,8 +125,8 @@ impl Pusher {
     /// # Cancel safety
     ///
     /// Same as [`Peer::send`](crate::Peer::send).
-    pub async fn send_with(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
-        self.state.outbox.send(meta, body).await
+    pub async fn send_with(&self, meta: TransferMeta, body: impl AsRef<[u8]>) -> Result<()> {
+        self.state.outbox.send(meta, body.as_ref()).await
     }
 
     /// Sends `body` as one message, and waits until the receiver has
@@ -169,7 +169,7 @@ impl Pusher {
     /// [`Error::NoReply`]: crate::Error::NoReply
     /// [`Error::Rejected`]: crate::Error::Rejected
     /// [`Error::UnknownEndpoint`]: crate::Error::UnknownEndpoint
-    pub async fn send_confirmed(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
-        stream::send_confirmed(&self.state.outbox, meta, body).await
+    pub async fn send_confirmed(&self, meta: TransferMeta, body: impl AsRef<[u8]>) -> Result<()> {
+        stream::send_confirmed(&self.state.outbox, meta, body.as_ref()).await
     }
 }

@@ -92,7 +92,7 @@ impl Requester {
     /// # Cancel safety
     ///
     /// Dropping the future cancels the reply. The peer may already have processed the request.
-    pub async fn request(&self, body: &[u8]) -> Result<IncomingTransfer> {
+    pub async fn request(&self, body: impl AsRef<[u8]>) -> Result<IncomingTransfer> {
         self.request_with(TransferMeta::default(), body).await
     }
 
@@ -112,7 +112,11 @@ impl Requester {
     /// # Cancel safety
     ///
     /// Same as [`Requester::request`].
-    pub async fn request_with(&self, meta: TransferMeta, body: &[u8]) -> Result<IncomingTransfer> {
-        stream::request(&self.state.dialer, &meta, body).await
+    pub async fn request_with(
+        &self,
+        meta: TransferMeta,
+        body: impl AsRef<[u8]>,
+    ) -> Result<IncomingTransfer> {
+        stream::request(&self.state.dialer, &meta, body.as_ref()).await
     }
 }

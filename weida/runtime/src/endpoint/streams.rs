@@ -23,20 +23,42 @@ where
     }))
 }
 
+/// Like [`repeat`], and passes a clone of `endpoint` to each call.
+fn repeat_owned<E, T, F>(
+    endpoint: E,
+    recv: impl Fn(E) -> F + Send,
+) -> impl Stream<Item = Result<T>> + Send + Unpin
+where
+    E: Clone + Send,
+    F: Future<Output = Result<T>> + Send,
+{
+    repeat(move || recv(endpoint.clone()))
+}
+
 macro_rules! impl_stream {
     ($($endpoint:ident::$recv:ident -> $item:ty;)*) => {$(
         impl $endpoint {
             #[doc = concat!("Returns the results of [`", stringify!($recv), "`](Self::", stringify!($recv), ") as a stream.")]
-            /// It ends after an error of the endpoint, such as a shutdown. Dropping it loses nothing.
-            pub fn stream(&self) -> impl Stream<Item = Result<$item>> + Send + Unpin {
-                repeat(|| self.$recv())
+            /// It ends after an error of the endpoint, such as a shutdown.
+            ///
+            /// The stream owns a clone of the endpoint, so it can be returned or moved to a task.
+            /// Dropping it loses nothing while another clone exists.
+            pub fn stream(&self) -> impl Stream<Item = Result<$item>> + Send + Unpin + use<> {
+                repeat_owned(self.clone(), |endpoint| async move { endpoint.$recv().await })
             }
         }
     )*};
 }
 
+impl Acceptor {
+    /// Returns the results of [`accept`](Self::accept) as a stream. It ends after an error of the
+    /// endpoint, such as a shutdown. Dropping it loses nothing.
+    pub fn stream(&self) -> impl Stream<Item = Result<Incoming>> + Send + Unpin {
+        repeat(|| self.accept())
+    }
+}
+
 impl_stream! {
-    Acceptor::accept -> Incoming;
     BusMember::recv -> IncomingTransfer;
     Dish::recv -> Received;
     Paired::recv -> IncomingTransfer;
@@ -68,14 +90,31 @@ impl Puller {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn messages(&self, max_bytes: usize) -> impl Stream<Item = Result<Message>> + Send + Unpin {
-        repeat(move || self.recv_message(max_bytes))
+    pub fn messages(
+        &self,
+        max_bytes: usize,
+    ) -> impl Stream<Item = Result<Message>> + Send + Unpin + use<> {
+        repeat_owned(self.clone(), move |endpoint| async move {
+            endpoint.recv_message(max_bytes).await
+        })
     }
 }
 
 impl Subscriber {
     /// Like [`stream`](Self::stream), with the results of [`recv_message`](Self::recv_message).
-    pub fn messages(&self, max_bytes: usize) -> impl Stream<Item = Result<Message>> + Send + Unpin {
-        repeat(move || self.recv_message(max_bytes))
+    pub fn messages(
+        &self,
+        max_bytes: usize,
+    ) -> impl Stream<Item = Result<Message>> + Send + Unpin + use<> {
+        repeat_owned(self.clone(), move |endpoint| async move {
+            endpoint.recv_message(max_bytes).await
+        })
+    }
+}
+
+impl QueueConsumer {
+    /// Same as [`stream`](Self::stream), under the name that a subscriber and a puller use.
+    pub fn messages(&self) -> impl Stream<Item = Result<Message>> + Send + Unpin + use<> {
+        self.stream()
     }
 }

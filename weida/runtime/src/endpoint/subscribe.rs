@@ -52,10 +52,13 @@ impl Subscriber {
         /// at the path or that it admits this peer. If you need confirmation, send a request to a
         /// separate path.
         ///
+        /// Each subscriber of one address has its own connection. A server accepts
+        /// [64 from one key](crate::RuntimeConfig::max_connections_per_peer) by default. To feed
+        /// more tasks, pass the messages of one subscriber to a `tokio::sync::broadcast` channel.
+        ///
         /// # Errors
         ///
-        /// - [`Error::AlreadyRegistered`] if another subscriber with the same TLS configuration is
-        ///   connected to this address, because they would share a connection.
+        /// - [`Error::AlreadyRegistered`] if this subscriber already has this address.
         /// - [`Error::LimitExceeded`] if `url` is a Unix socket and there are more filters than
         ///   [`Subscriber::subscribe`] allows for one.
         /// - Otherwise the same as [`Peer::connect`](crate::Peer::connect).
@@ -75,6 +78,9 @@ impl Subscriber {
     /// Topics consist of segments separated by `.`. In a filter, `*` matches exactly one segment, a
     /// final `#` matches the remaining segments, and all other bytes match literally. The empty
     /// filter matches every topic.
+    ///
+    /// `/` and `+` have no special meaning. A gateway publishes the MQTT topic `plant/7/temp` as
+    /// `plant.7.temp`, so the filter `plant/+/temp` matches nothing.
     ///
     /// `Ok` means that the filter is stored and was written to every open connection. Publishers do
     /// not acknowledge subscriptions.
@@ -157,6 +163,8 @@ impl Subscriber {
     ///
     /// - [`Error::LimitExceeded`] if the last remaining publisher closed the connection because of
     ///   too many filters.
+    /// - The cause if reconnection was abandoned for all addresses, such as
+    ///   [`Error::Untrusted`](crate::Error::Untrusted) after the peer's key has changed.
     /// - [`Error::ConnectionLost`] if the runtime has shut down.
     ///
     /// # Cancel safety
@@ -167,10 +175,7 @@ impl Subscriber {
     /// [`Error::LimitExceeded`]: crate::Error::LimitExceeded
     pub async fn recv(&self) -> Result<IncomingTransfer> {
         let queue = &self.state.receiver.queue;
-        self.state
-            .client
-            .recv(|| queue.try_pop(), || queue.pop())
-            .await
+        self.dialer().recv(|| queue.try_pop(), || queue.pop()).await
     }
 
     /// Receives the next complete message, like

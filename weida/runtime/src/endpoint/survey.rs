@@ -77,13 +77,13 @@ impl Surveyor {
     ///
     /// # Errors
     ///
-    /// Currently never fails. Errors from individual respondents are returned by
-    /// [`SurveyRun::next`].
+    /// Returns the cause if reconnection was abandoned for all addresses. Errors from individual
+    /// respondents are returned by [`SurveyRun::next`].
     ///
     /// # Cancel safety
     ///
     /// This method is cancel safe. It never waits.
-    pub async fn survey(&self, body: &[u8], deadline: Duration) -> Result<SurveyRun> {
+    pub async fn survey(&self, body: impl AsRef<[u8]>, deadline: Duration) -> Result<SurveyRun> {
         self.survey_with(TransferMeta::default(), body, deadline)
             .await
     }
@@ -105,11 +105,14 @@ impl Surveyor {
     pub async fn survey_with(
         &self,
         meta: TransferMeta,
-        body: &[u8],
+        body: impl AsRef<[u8]>,
         deadline: Duration,
     ) -> Result<SurveyRun> {
         drop(meta.frame("/", &RequestedReport::placeholder(&meta.report))?);
-        let body = Bytes::copy_from_slice(body);
+        if let Some(error) = self.state.dialer.terminal_error() {
+            return Err(error);
+        }
+        let body = Bytes::copy_from_slice(body.as_ref());
         let respondents = self.state.dialer.distinct_live();
         let exec = &self.state.dialer.shared().exec;
         Ok(SurveyRun::start(exec, &respondents, &meta, &body, deadline))

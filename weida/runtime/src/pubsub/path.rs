@@ -123,6 +123,15 @@ impl PathSubscriptions {
         self.state.lock().filters
     }
 
+    pub(crate) fn find_filter(&self, predicate: fn(&str) -> bool) -> Option<String> {
+        let state = self.state.lock();
+        let members = state.members.iter().flatten();
+        let mut filters = members.flat_map(|member| &member.filters);
+        let found =
+            filters.find(|(filter, subscription)| !subscription.declined && predicate(filter));
+        found.map(|(filter, _)| filter.to_string())
+    }
+
     pub(super) fn has_filter(&self, connection: ConnectionId, filter: &str) -> bool {
         self.options(connection, filter).is_some()
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weida_core::{Error, Fingerprint, LossCause, codes};
 
-use super::{AddressSlot, SlotFailure, SlotSet, SlotState, UNANSWERED, peer_key};
+use super::{AddressSlot, SlotFailure, SlotSet, SlotState, peer_key};
 use crate::dial::DialFailure;
 use crate::reconnect::{GiveUp, PeerEvent, ReconnectPolicy};
 
@@ -48,7 +48,7 @@ pub(super) async fn run(
         };
         let before = std::mem::replace(
             &mut *slot.state.lock(),
-            SlotState::Reconnecting(cause.clone()),
+            SlotState::Reconnecting(Some(cause.clone())),
         );
         if let SlotState::Live(lease) = before {
             // The party that removes the lease calls the hook: either this task or `retire`.
@@ -65,6 +65,9 @@ pub(super) async fn run(
             // Only a stable connection resets the backoff, so a crash loop is retried ever more
             // slowly.
             attempt = 0;
+        }
+        if cause != LossCause::LocallyClosed {
+            tracing::info!(url = %slot.url, %cause, "connection lost");
         }
         set.events.emit(PeerEvent::Lost {
             url: Arc::clone(&slot.url),
@@ -96,7 +99,7 @@ impl SlotSet {
     ) -> Option<(SlotFailure, GiveUp)> {
         let by_policy = || {
             Some((
-                SlotFailure::Lost(cause.clone()),
+                SlotFailure::Lost(Some(cause.clone())),
                 GiveUp::Policy { attempts: 0 },
             ))
         };
@@ -128,23 +131,18 @@ async fn reconnect(
 ) -> bool {
     let is_first = matches!(occasion, Occasion::First);
     let (pinned_key, cause) = match occasion {
-        Occasion::First => (None, UNANSWERED),
-        Occasion::Lost(key, cause) => (key, cause.clone()),
+        Occasion::First => (None, None),
+        Occasion::Lost(key, cause) => (key, Some(cause.clone())),
     };
     let permanent = |error: Error| {
         let reason = GiveUp::Failed(error.to_string());
-        let failure = if is_first {
-            SlotFailure::NeverConnected(Arc::new(error))
-        } else {
-            SlotFailure::Lost(cause.clone())
-        };
-        (failure, reason)
+        (SlotFailure::Permanent(Arc::new(error)), reason)
     };
     let policy = set.shared.config.reconnect.clone();
     let mut tried = 0;
     // After a RESTARTING close, the successor is ready, so skip the first delay. Repeated restarts
     // back off as usual.
-    let mut immediate = is_first || cause == LossCause::PeerRestarting && *attempt == 0;
+    let mut immediate = is_first || cause == Some(LossCause::PeerRestarting) && *attempt == 0;
     // The policy limits only the attempts after the first one.
     let max_attempts = policy.max_attempts;
     let max_attempts = max_attempts.map(|max| max.saturating_add(is_first.into()));
@@ -184,7 +182,7 @@ async fn reconnect(
             () = slot.stop.cancelled() => return false,
             () = set.shared.stop.cancelled() => {
                 let reason = GiveUp::Policy { attempts: tried - 1 };
-                set.give_up(slot, SlotFailure::Lost(LossCause::LocallyClosed), reason);
+                set.give_up(slot, SlotFailure::Lost(Some(LossCause::LocallyClosed)), reason);
                 return false;
             }
             () = set.shared.exec.moved() => {
@@ -200,6 +198,7 @@ async fn reconnect(
             Ok(lease) => {
                 if !is_first {
                     slot.redials.fetch_add(1, Ordering::Relaxed);
+                    tracing::info!(url = %slot.url, attempts = tried, "connection restored");
                 }
                 return set.set_live(slot, lease);
             }

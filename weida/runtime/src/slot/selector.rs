@@ -34,7 +34,8 @@ impl PeerSelector {
     ///
     /// - [`Error::NotConnected`] if there are no addresses.
     /// - The last slot's error if all slots have given up.
-    /// - [`Error::ConnectionLost`] if the deadline passes while all peers are disconnected.
+    /// - [`Error::ConnectionLost`] or [`Error::Unreachable`] if the deadline passes while all peers
+    ///   are disconnected.
     pub(crate) async fn next(&mut self) -> Result<(Connection, Arc<AddressSlot>)> {
         loop {
             self.changes.borrow_and_update();
@@ -77,7 +78,7 @@ impl PeerSelector {
         match result {
             Some(Ok(())) => Ok(()),
             // The sender outlives `self`, so this can only be the timeout.
-            Some(Err(_)) | None => Err(Error::ConnectionLost(self.set.loss_cause())),
+            Some(Err(_)) | None => Err(self.set.timeout_error()),
         }
     }
 }

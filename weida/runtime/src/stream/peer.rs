@@ -71,8 +71,9 @@ impl Peer {
         /// - [`Error::Untrusted`](crate::Error::Untrusted) if the server's key is not trusted.
         /// - [`Error::Tls`](crate::Error::Tls) if the TLS handshake fails for another reason.
         /// - [`Error::Negotiation`](crate::Error::Negotiation) if the peers are incompatible.
-        /// - [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the connection fails or
-        ///   times out.
+        /// - [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the server closes the
+        ///   connection.
+        /// - [`Error::Unreachable`](crate::Error::Unreachable) if it does not answer.
         connect;
         /// Removes `url` and returns whether it was known. Its pooled connection closes after being
         /// unused for [`Limits::idle_timeout`](crate::Limits::idle_timeout).
@@ -94,8 +95,9 @@ impl Peer {
     /// # Errors
     ///
     /// - [`Error::NotConnected`](crate::Error::NotConnected) if no address has been dialed.
-    /// - [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the timeout expires or
-    ///   reconnection was abandoned for all addresses.
+    /// - [`Error::ConnectionLost`](crate::Error::ConnectionLost) if the timeout expires, or
+    ///   [`Error::Unreachable`](crate::Error::Unreachable) if the server has never answered by then.
+    /// - The cause if reconnection was abandoned for all addresses.
     /// - [`Error::LimitExceeded`](crate::Error::LimitExceeded) if the metadata exceeds a size
     ///   limit.
     ///
@@ -200,15 +202,14 @@ impl Peer {
     /// - [`Error::LimitExceeded`](crate::Error::LimitExceeded) if the message must be queued and
     ///   exceeds `outbox_bytes`.
     /// - [`Error::Full`](crate::Error::Full) if the outbox is full and the policy is `Reject`.
-    /// - [`Error::ConnectionLost`](crate::Error::ConnectionLost) if reconnection was abandoned for
-    ///   all addresses.
+    /// - The cause if reconnection was abandoned for all addresses.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped while waiting, nothing is sent or queued. After the first byte is
     /// written, dropping it resets the transfer.
-    pub async fn send(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
-        self.outbox.send(meta, body).await
+    pub async fn send(&self, meta: TransferMeta, body: impl AsRef<[u8]>) -> Result<()> {
+        self.outbox.send(meta, body.as_ref()).await
     }
 }
 

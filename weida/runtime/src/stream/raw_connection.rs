@@ -72,6 +72,7 @@ impl RawConnection {
         let target = DialTarget {
             addr: Address::Quic(addr.clone()),
             tls: tls.clone(),
+            lane: 0,
         };
         let pool = &runtime.pool;
         let dial = || pool.connector.dial_quic(addr, tls, None, transport, None);

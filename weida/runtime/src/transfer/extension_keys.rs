@@ -1,6 +1,5 @@
 //! The extension keys of a DATA header that gateways and queues use, and that
 //! [`IncomingMeta`](crate::IncomingMeta) reads. You need them only to write a relay or a queue.
-//! `docs/internals/decisions/0046-between-gateways.md` lists all keys.
 
 /// The number of gateways that the message has passed.
 pub const HOPS: u64 = 64;
@@ -26,7 +25,7 @@ pub const EARLIER_HOPS: u64 = 77;
 pub const FORWARDED_PRINCIPAL: u64 = 78;
 /// A producer's name and the message's sequence number, as a list of a text and an integer.
 pub const PRODUCER_SEQUENCE: u64 = 79;
-/// The time at which the first gateway received the message.
+/// The time at which the first gateway received the message, in nanoseconds since 1970.
 pub const ARRIVAL: u64 = 82;
 /// The tag of the SUBSCRIBE that a delivery is for. [`Consumer::open`](crate::Consumer::open) sets it.
 pub const SUBSCRIPTION_TAG: u64 = 83;

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 use weida_core::{Acknowledgement, CursorLevel, Error, Result, codes};
@@ -14,27 +15,85 @@ use crate::exec::poll_once;
 use crate::link::SendError;
 use crate::shared::RuntimeShared;
 
-/// A complete message from a queue or a pusher.
+/// Generates the accessors that all complete messages share, for a type with the methods `meta` and
+/// `bytes`.
+macro_rules! impl_message_accessors {
+    () => {
+        /// Returns the payload.
+        pub fn payload(&self) -> &[u8] {
+            self.bytes()
+        }
+
+        /// Returns the payload as `Bytes`, without copying it.
+        pub fn payload_bytes(&self) -> ::bytes::Bytes {
+            self.bytes().clone()
+        }
+
+        /// Returns the topic that filters match, such as `plant.7.temp`.
+        pub fn topic(&self) -> Option<&str> {
+            self.meta().topic.as_deref()
+        }
+
+        /// Returns the topic as the message's source named it, such as `plant/7/temp`. See
+        /// [`IncomingMeta::original_topic`].
+        pub fn original_topic(&self) -> Option<&str> {
+            self.meta().original_topic()
+        }
+
+        /// Returns the names and values of the headers, in order.
+        pub fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
+            self.meta().headers()
+        }
+
+        /// Returns the value of the first header with exactly this name.
+        pub fn header(&self, name: &str) -> Option<&str> {
+            self.meta().header(name)
+        }
+
+        /// Returns when the first gateway received the message. See
+        /// [`IncomingMeta::received_at`].
+        pub fn received_at(&self) -> Option<::std::time::SystemTime> {
+            self.meta().received_at()
+        }
+    };
+}
+
+#[cfg(any(feature = "blocking", feature = "tower"))]
+pub(crate) use impl_message_accessors;
+
+/// A complete message from a queue, a pusher or a publisher.
 ///
 /// A queue or gateway keeps the message until it is [acknowledged](Self::ack). If the connection
-/// ends first, it delivers the message again. Dropping the message [requeues](Self::requeue) it.
+/// ends first, it delivers the message again. Dropping the message [requeues](Self::requeue) it. A
+/// published message needs no acknowledgement.
 #[derive(Debug)]
 pub struct Message {
-    pub(crate) transfer: IncomingTransfer,
-    pub(crate) payload: Vec<u8>,
-    pub(crate) acker: Acker,
+    transfer: IncomingTransfer,
+    payload: Bytes,
+    acker: Acker,
 }
 
 impl Message {
+    /// Creates a message. A slice of a packet would keep the whole receive buffer alive, so the
+    /// payload has an allocation of its own.
+    pub(crate) fn new(transfer: IncomingTransfer, payload: Vec<u8>, acker: Acker) -> Self {
+        Self {
+            transfer,
+            payload: payload.into(),
+            acker,
+        }
+    }
+
     /// Returns the message's topic, headers, sender and other metadata.
     pub fn meta(&self) -> &IncomingMeta {
         self.transfer.meta()
     }
 
-    /// Returns the payload.
-    pub fn payload(&self) -> &[u8] {
+    pub(crate) fn bytes(&self) -> &Bytes {
         &self.payload
     }
+
+    impl_message_accessors!();
 
     /// Reports the message as processed, and waits until the sender has received that report. The
     /// program may then exit. This takes a round trip; [`ack_pipelined`](Self::ack_pipelined) does
@@ -148,8 +207,9 @@ impl Acker {
         self.finish(Outcome::Processed(bytes), None);
     }
 
-    /// Returns the message to its sender. A queue counts this as a failed attempt if another
-    /// message has succeeded since the last one, and dead-letters the message after `max_attempts`.
+    /// Returns the message to its sender. A queue delivers it again after a backoff of at most
+    /// 30 s. By default, it dead-letters a message that has failed 16 times and for ten minutes,
+    /// both while other messages succeeded.
     pub fn requeue(self) {
         drop(self);
     }

@@ -1,6 +1,7 @@
 //! What a gateway or queue states about a message: its headers, its sender and its deliveries.
 
 use std::fmt;
+use std::time::{Duration, SystemTime};
 
 use weida_core::{Error, Fingerprint, Result};
 use weida_protocol::{ExtensionItem, ExtensionValue, ExtensionsBuf};
@@ -131,6 +132,15 @@ impl IncomingMeta {
     /// checks it against an ACL. Base access decisions on the field `topic`.
     pub fn original_topic(&self) -> Option<&str> {
         self.text(keys::ORIGINAL_TOPIC).or(self.topic.as_deref())
+    }
+
+    /// Returns when the first gateway received the message, by that gateway's clock and accurate to
+    /// a millisecond. The time that the message has waited in a queue or spool does not change it.
+    ///
+    /// Returns `None` for a reply, and for a message that has passed no gateway.
+    pub fn received_at(&self) -> Option<SystemTime> {
+        let nanos = self.extension(keys::ARRIVAL)?.as_uint()?;
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_nanos(nanos))
     }
 
     /// Returns the client that a gateway has authenticated as the sender. A gateway states it for

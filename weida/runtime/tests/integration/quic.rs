@@ -24,5 +24,6 @@ mod rejections;
 mod released_api;
 mod reqrep;
 mod segments;
+mod services;
 mod stats;
 mod transfers;

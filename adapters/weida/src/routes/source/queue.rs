@@ -44,8 +44,8 @@ impl QueueSource {
         let filters = config.filters();
         let mut options = ConsumerOptions::default();
         // The second half is on its way while the first is at the destination.
-        options.prefetch =
-            u32::try_from(2 * route.spec().settings.max_in_flight).unwrap_or(u32::MAX);
+        let prefetch = u32::try_from(2 * route.spec().settings.max_in_flight).unwrap_or(u32::MAX);
+        options.prefetch = prefetch.min(ConsumerOptions::MAX_PREFETCH);
         options.filter = filters
             .first()
             .map_or("", |filter| filter.as_str())

@@ -147,7 +147,7 @@ fn exit_code(error: &Error) -> u8 {
         Error::UnknownEndpoint => 4,
         Error::NoReply => 5,
         Error::Untrusted(..) => 6,
-        Error::ConnectionLost(..) | Error::NotConnected => 7,
+        Error::ConnectionLost(..) | Error::NotConnected | Error::Unreachable => 7,
         _ => 1,
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 
-use weida_core::{Error, LossCause, Result};
+use weida_core::{Error, Result};
 
 use super::options::ConsumerOptions;
 use super::session::Sessions;
@@ -19,6 +19,9 @@ use crate::transfer::{Acker, IncomingTransfer, Message};
 /// at-least-once: the queue delivers a message again until a consumer acknowledges it. Messages
 /// are received in the order in which the queue sent them, even if packets are lost.
 ///
+/// Clones share the connections and the prefetched messages, so each message goes to one of them.
+/// The consumer ends with its last clone, or when one of them is [closed](Self::close).
+///
 /// ```no_run
 /// # async fn example(runtime: weida::Runtime, tls: weida::ClientTls, url: &str) -> weida::Result<()> {
 /// let jobs = runtime.queue_consumer(tls, weida::ConsumerOptions::default());
@@ -32,11 +35,16 @@ use crate::transfer::{Acker, IncomingTransfer, Message};
 /// }
 /// # }
 /// ```
+#[derive(Clone)]
 pub struct QueueConsumer {
+    state: Arc<ConsumerState>,
+}
+
+struct ConsumerState {
     dialer: Dialer,
     sessions: Arc<Sessions>,
-    /// The message that a cancelled `recv` was reading.
-    partial: tokio::sync::Mutex<Option<Message>>,
+    /// The delivery that a cancelled `recv` was reading, and its payload so far.
+    partial: tokio::sync::Mutex<Option<(IncomingTransfer, Acker, Vec<u8>)>>,
     _runtime: Arc<RuntimeGuard>,
 }
 
@@ -49,16 +57,17 @@ impl QueueConsumer {
         let capacity = runtime.shared.config.endpoint_queue;
         let sessions = Arc::new(Sessions::new(options, tls.identity.clone(), capacity));
         let hook = Arc::clone(&sessions) as Arc<dyn ConnectionHook>;
-        Self {
+        let state = Arc::new(ConsumerState {
             dialer: Dialer::new(&runtime.pool, tls, Some(hook)),
             sessions,
             partial: tokio::sync::Mutex::default(),
             _runtime: runtime,
-        }
+        });
+        Self { state }
     }
 
     fn dialer(&self) -> &Dialer {
-        &self.dialer
+        &self.state.dialer
     }
 
     impl_client_methods! {
@@ -69,12 +78,16 @@ impl QueueConsumer {
         /// [`durable_name`](ConsumerOptions::durable_name), `Ok` does not mean that the queue exists
         /// or that it admits this peer.
         ///
+        /// Each consumer of one address has its own connection. A server accepts
+        /// [64 from one key](crate::RuntimeConfig::max_connections_per_peer) by default. Clones need
+        /// none.
+        ///
         /// # Errors
         ///
         /// - [`Error::Protocol`] if the filter is invalid.
         /// - [`Error::LimitExceeded`] if the instance name is too long.
-        /// - [`Error::AlreadyRegistered`] if another consumer of this runtime with the same TLS
-        ///   configuration is connected to this queue. Share that consumer instead.
+        /// - [`Error::Runtime`] if the prefetch exceeds [`ConsumerOptions::MAX_PREFETCH`].
+        /// - [`Error::AlreadyRegistered`] if this consumer already has this address.
         /// - [`Error::Rejected`] if the peer refuses the durable subscription: this endpoint is
         ///   anonymous or not authorized, the name is invalid, or there are too many subscriptions.
         /// - [`Error::UnknownEndpoint`] or [`Error::Unsupported`] if the path does not register
@@ -106,32 +119,26 @@ impl QueueConsumer {
     ///
     /// This method is cancel safe.
     pub async fn recv(&self) -> Result<Message> {
-        let max_bytes = self.sessions.options.max_message_bytes;
-        let mut partial = self.partial.lock().await;
+        let max_bytes = self.state.sessions.options.max_message_bytes;
+        let mut partial = self.state.partial.lock().await;
         loop {
-            let Message {
-                transfer, payload, ..
-            } = match &mut *partial {
-                Some(message) => message,
+            let (transfer, _, payload) = match &mut *partial {
+                Some(delivery) => delivery,
                 empty @ None => {
                     let (transfer, acker) = self.recv_transfer().await?;
-                    empty.insert(Message {
-                        transfer,
-                        payload: Vec::new(),
-                        acker,
-                    })
+                    empty.insert((transfer, acker, Vec::new()))
                 }
             };
             let read = poll_fn(|cx| transfer.poll_capped(cx, payload, max_bytes)).await;
-            let message = partial.take().expect("it was set above");
+            let (transfer, acker, payload) = partial.take().expect("it was set above");
             match read {
-                Ok(()) => return Ok(message),
+                Ok(()) => return Ok(Message::new(transfer, payload, acker)),
                 Err(error @ Error::LimitExceeded(None)) => {
-                    drop(message.reject());
+                    drop(acker.reject());
                     return Err(error);
                 }
                 // The transfer was interrupted, and the queue delivers it again.
-                Err(_) => message.acker.release(),
+                Err(_) => acker.release(),
             }
         }
     }
@@ -140,56 +147,46 @@ impl QueueConsumer {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::ConnectionLost`] if the runtime has shut down, or the cause if reconnection
-    /// was abandoned for all addresses.
+    /// Returns [`Error::ConnectionLost`] if the runtime has shut down, [`Error::NotConnected`] if a
+    /// clone has closed the consumer, or the cause if reconnection was abandoned for all addresses.
     ///
     /// # Cancel safety
     ///
     /// This method is cancel safe.
     pub async fn recv_transfer(&self) -> Result<(IncomingTransfer, Acker)> {
+        let sessions = &self.state.sessions;
+        let inbox = &sessions.inbox;
         loop {
-            let transfer = match self.sessions.inbox.try_pop() {
-                Some(transfer) => transfer,
-                None => self.wait_for_transfer().await?,
-            };
-            if self.sessions.is_for_predecessor(&transfer) {
+            if sessions.dropped.is_cancelled() {
+                return Err(Error::NotConnected);
+            }
+            let transfer = self
+                .dialer()
+                .recv(|| inbox.try_pop(), || inbox.pop())
+                .await?;
+            if sessions.is_for_predecessor(&transfer) {
                 // It would overtake the messages that the predecessor has returned.
                 Acker::new(&transfer, None).release();
             } else if !transfer.is_connection_lost() {
                 // The messages of a lost connection are skipped, because the queue requeues them.
-                let acker = self.sessions.acker(&transfer);
+                let acker = sessions.acker(&transfer);
                 return Ok((transfer, acker));
             }
         }
     }
 
-    async fn wait_for_transfer(&self) -> Result<IncomingTransfer> {
-        let mut changes = self.dialer.changes();
-        loop {
-            changes.borrow_and_update();
-            if let Some(error) = self.dialer.terminal_error() {
-                return Err(error);
-            }
-            tokio::select! {
-                biased;
-                transfer = self.sessions.inbox.pop() => return transfer.ok_or(Error::NotConnected),
-                () = self.dialer.shared().stop.cancelled() => {
-                    return Err(Error::ConnectionLost(LossCause::LocallyClosed));
-                }
-                Ok(()) = changes.changed() => {}
-            }
-        }
-    }
-
     /// Unsubscribes, returns the prefetched messages to the queue, and waits until the queue has
-    /// received all earlier acknowledgements or the connection is lost. Dropping the consumer does
+    /// received all earlier acknowledgements or the connection is lost. Dropping the last clone does
     /// the same in the background. Messages that were received can still be acknowledged.
+    ///
+    /// This closes all clones, and ends their streams.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the consumer is still closed.
     pub async fn close(self) {
-        let tasks = self.sessions.tasks.clone();
+        let tasks = self.state.sessions.tasks.clone();
+        self.state.close();
         drop(self);
         tasks.wait().await;
     }
@@ -208,12 +205,14 @@ impl QueueConsumer {
     ///
     /// If the future is dropped, the subscription may or may not exist.
     pub async fn delete_subscription(self) -> Result<()> {
-        self.sessions.delete_subscription().await
+        let deleted = self.state.sessions.delete_subscription().await;
+        self.state.close();
+        deleted
     }
 }
 
-impl Drop for QueueConsumer {
-    fn drop(&mut self) {
+impl ConsumerState {
+    fn close(&self) {
         self.sessions.dropped.cancel();
         // A program that ends now still returns its prefetched messages.
         let tasks = self.sessions.tasks.clone();
@@ -222,13 +221,26 @@ impl Drop for QueueConsumer {
             let closed = async move { tasks.wait().await };
             self.dialer.shared().spawn_sender(closed);
         }
+        self.dialer.close();
+        // If the lock is taken, a clone is reading that delivery, and returns it to its caller.
+        if let Ok(mut partial) = self.partial.try_lock()
+            && let Some((_transfer, acker, _)) = partial.take()
+        {
+            acker.release();
+        }
+    }
+}
+
+impl Drop for ConsumerState {
+    fn drop(&mut self) {
+        self.close();
     }
 }
 
 impl fmt::Debug for QueueConsumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("QueueConsumer")
-            .field("options", &self.sessions.options)
+            .field("options", &self.state.sessions.options)
             .finish_non_exhaustive()
     }
 }

@@ -9,7 +9,8 @@
 #[non_exhaustive]
 pub struct ConsumerOptions {
     /// Maximum number of messages that the consumer holds unacknowledged. Defaults to 64. A lower
-    /// value spreads slow work more evenly among consumers, and 0 counts as 1.
+    /// value spreads slow work more evenly among consumers, and 0 counts as 1. Above
+    /// [`MAX_PREFETCH`](Self::MAX_PREFETCH), connecting fails.
     pub prefetch: u32,
     /// The topic filter; see [`Subscriber::subscribe`](crate::Subscriber::subscribe). Defaults to
     /// the empty filter, which matches all messages.
@@ -34,6 +35,9 @@ pub struct ConsumerOptions {
 }
 
 impl ConsumerOptions {
+    /// Maximum number of unacknowledged messages that a queue gives one consumer.
+    pub const MAX_PREFETCH: u32 = 1024;
+
     /// Sets [`prefetch`](Self::prefetch).
     #[must_use]
     pub fn with_prefetch(mut self, prefetch: u32) -> Self {

@@ -83,7 +83,7 @@ impl QueueProducer {
     /// # Cancel safety
     ///
     /// If the future is dropped, the message may still be queued.
-    pub async fn send(&self, body: &[u8]) -> Result<Acknowledgement> {
+    pub async fn send(&self, body: impl AsRef<[u8]>) -> Result<Acknowledgement> {
         self.send_with(TransferMeta::default(), body).await
     }
 
@@ -104,7 +104,12 @@ impl QueueProducer {
     /// # Cancel safety
     ///
     /// Same as [`QueueProducer::send`].
-    pub async fn send_with(&self, meta: TransferMeta, body: &[u8]) -> Result<Acknowledgement> {
+    pub async fn send_with(
+        &self,
+        meta: TransferMeta,
+        body: impl AsRef<[u8]>,
+    ) -> Result<Acknowledgement> {
+        let body = body.as_ref();
         let meta = meta.with_content_len(body.len() as u64);
         let reply = stream::request(&self.dialer, &meta, body).await?;
         reply.meta().achieved.ok_or(Error::Unsupported)

@@ -163,6 +163,14 @@ impl Sessions {
     /// Prepares `connection` for deliveries, and spawns the task that subscribes on it.
     async fn start_session(&self, connection: &ServedConnection, dialed: &str) -> Result<()> {
         let filter = self.options.filter.parse::<Filter>()?;
+        if self.options.prefetch > ConsumerOptions::MAX_PREFETCH {
+            return Err(Error::Runtime(format!(
+                "`prefetch` is {}, but a queue gives a consumer at most {} unacknowledged \
+                 messages; lower it, or use several consumers",
+                self.options.prefetch,
+                ConsumerOptions::MAX_PREFETCH
+            )));
+        }
         let instance = self.instance(connection, dialed);
         if instance.name.len() > CreditGrant::MAX_INSTANCE_BYTES {
             return Err(Error::LimitExceeded(None));
@@ -310,6 +318,10 @@ impl ConnectionHook for Sessions {
     fn sends_filters(&self) -> bool {
         // A queue closes a stalled consumer with LIMIT_EXCEEDED, and expects it to reconnect.
         false
+    }
+
+    fn needs_lane(&self) -> bool {
+        true
     }
 }
 

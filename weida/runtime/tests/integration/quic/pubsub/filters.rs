@@ -131,39 +131,41 @@ async fn last_subscribe_or_unsubscribe_wins() {
 }
 
 #[tokio::test]
-async fn connection_has_one_subscriber_per_path() {
+async fn subscribers_of_one_path_have_their_own_filters() {
     let fixture = Fixture::new().await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let runtime = fixture.client();
-    let first = runtime.subscriber(Trust::by_address());
-    let second = runtime.subscriber(Trust::by_address());
-    first.subscribe("a").await.unwrap();
-    second.subscribe("a").await.unwrap();
-    with_timeout(first.connect(&fixture.url("/p")))
-        .await
-        .unwrap();
-    let result = with_timeout(second.connect(&fixture.url("/p"))).await;
+    let url = fixture.url("/p");
+    let subscribe = async |filter| {
+        let subscriber = runtime.subscriber(Trust::by_address());
+        subscriber.subscribe(filter).await.unwrap();
+        with_timeout(subscriber.connect(&url)).await.unwrap();
+        subscriber
+    };
+    let next = async |subscriber: &weida::Subscriber| {
+        let message = with_timeout(subscriber.recv_message(8)).await.unwrap();
+        message.topic().unwrap().to_owned()
+    };
+    let (first, second) = tokio::join!(subscribe("a"), subscribe("b"));
+    let result = with_timeout(second.connect(&url)).await;
     assert!(
         matches!(result, Err(Error::AlreadyRegistered)),
         "{result:?}"
     );
-    assert_eq!(second.peer_count(), 0);
-    // A different TLS configuration uses another connection.
-    let other = runtime.subscriber(Trust::pin(fixture.key));
-    other.subscribe("a").await.unwrap();
-    with_timeout(other.connect(&fixture.url("/p")))
-        .await
-        .unwrap();
-    wait_until(|| publisher.subscriber_count() == 2).await;
+    wait_until(|| publisher.filter_count() == 2).await;
+    for topic in ["a", "b"] {
+        assert_eq!(publisher.publish(topic, "x").unwrap(), 1);
+    }
+    assert_eq!([next(&first).await, next(&second).await], ["a", "b"]);
 
-    // Dropping the first subscriber frees the path, and its UNSUBSCRIBE does not affect the second.
+    // The next subscriber takes over the free connection, after its predecessor's UNSUBSCRIBE.
     drop(first);
-    with_timeout(second.connect(&fixture.url("/p")))
-        .await
-        .unwrap();
-    wait_until(|| publisher.subscriber_count() == 2).await;
-    assert_eq!(publisher.publish("a", "x").unwrap(), 2);
-    with_timeout(second.recv()).await.unwrap();
+    let third = subscribe("a").await;
+    assert_eq!(runtime.connections().len(), 2);
+    third.subscribe("c").await.unwrap();
+    wait_until(|| publisher.filter_count() == 3).await;
+    assert_eq!(publisher.publish("a", "x").unwrap(), 1);
+    assert_eq!(next(&third).await, "a");
 }
 
 #[tokio::test]

@@ -18,7 +18,7 @@ use weida_protocol::{DataHeader, Decoded, decode_head};
 use weida_testkit::SteppedClock;
 
 use super::RESET_CANCELED;
-use crate::common::{private_dir, stays_pending, test_config, with_timeout};
+use crate::common::{private_dir, test_config, with_timeout};
 use crate::transports::fixture::{trust, unix_base};
 use crate::transports::raw::{
     DATAGRAM_HELLO, HELLO, cbor_text, chunk, chunk_with_fin, credit, frame_with_header, hex,
@@ -187,7 +187,7 @@ async fn assert_closes_group(bad: &[u8]) {
     let mut parked = server.accept_kind(3).await;
     parked.write_all(bad).await.unwrap();
     server.assert_closed().await;
-    assert!(stays_pending(subscriber.recv()).await, "{bad:02x?}");
+    assert!(with_timeout(subscriber.recv()).await.is_err(), "{bad:02x?}");
 }
 
 #[tokio::test]
