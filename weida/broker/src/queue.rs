@@ -51,6 +51,8 @@ pub struct Queue<C: Codec = RawCodec> {
     has_changes: Notify,
     /// Signals that a subscription may exceed its limits.
     has_overflow: Notify,
+    /// Signals that the backoff of a requeued message ends before all others.
+    has_earlier_retry: Notify,
     /// Signals that a message that was refused may be accepted now.
     room: watch::Sender<()>,
     /// Signals that a subscription was added or removed.
@@ -96,6 +98,7 @@ impl<C: Codec> Queue<C> {
             has_appends: Notify::new(),
             has_changes: Notify::new(),
             has_overflow: Notify::new(),
+            has_earlier_retry: Notify::new(),
             room: watch::Sender::default(),
             subscriptions: watch::Sender::default(),
             loaded: CancellationToken::new(),
@@ -189,6 +192,9 @@ impl<C: Codec> Queue<C> {
         }
         if state.take_has_overflow() {
             self.has_overflow.notify_one();
+        }
+        if state.take_has_earlier_retry() {
+            self.has_earlier_retry.notify_one();
         }
         if state.take_has_room() {
             self.room.send_replace(());

@@ -8,6 +8,7 @@
 //!                                     └──── requeue ─────┘
 //! ```
 
+mod backoff;
 mod dispatch;
 mod evidence;
 mod group;
@@ -26,6 +27,7 @@ use smart_default::SmartDefault;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+pub(crate) use self::backoff::MAX_BACKOFF;
 use self::dispatch::ConsumerState;
 pub(crate) use self::dispatch::{Attachment, ConsumerKey, Notice, Takeover, Verdict, Work};
 use self::group::Group;
@@ -63,9 +65,13 @@ pub struct QueueLimits {
     pub expiry: Duration,
     /// How often consumers may requeue a message before it is dead-lettered. A requeue counts only
     /// if another message has succeeded since the previous one. Defaults to 16.
-    #[default(16)]
+    ///
+    /// Unless the value is below the default, the message must also have failed for ten minutes in
+    /// which others succeeded.
+    #[default(Self::DEFAULT_MAX_ATTEMPTS)]
     pub max_attempts: u32,
-    /// The first and the longest pause of a consumer that requeues. Defaults to 100 ms and 30 s.
+    /// The first and the longest wait of a requeued message, and of a consumer that requeues.
+    /// Defaults to 100 ms and 30 s, which is also the maximum.
     #[default((Duration::from_millis(100), Duration::from_secs(30)))]
     pub backoff: (Duration, Duration),
     /// Whether a full subscription drops its oldest messages at once if another one has room. By
@@ -77,6 +83,8 @@ pub struct QueueLimits {
 }
 
 impl QueueLimits {
+    const DEFAULT_MAX_ATTEMPTS: u32 = 16;
+
     /// Sets [`max_messages`](Self::max_messages).
     #[must_use]
     pub const fn with_max_messages(mut self, max_messages: u64) -> Self {
@@ -180,6 +188,9 @@ pub(crate) struct QueueState<C: Codec> {
     /// For each group, the probing of a consumer that ended after a requeue. A new one continues it.
     unfinished_probing: HashMap<GroupId, evidence::Probing>,
     next_consumer: ConsumerKey,
+    /// The times at which the backoff of a message ends, each with its group.
+    wakeups: BTreeSet<(Instant, GroupId)>,
+    has_earlier_retry: bool,
     /// The number of unsettled messages of each connection that has any.
     connections: HashMap<u64, usize>,
     /// The subscriptions that differ from their stored rows, including deleted ones.
@@ -216,6 +227,8 @@ impl<C: Codec> QueueState<C> {
             consumers: HashMap::new(),
             unfinished_probing: HashMap::new(),
             next_consumer: 0,
+            wakeups: BTreeSet::new(),
+            has_earlier_retry: false,
             connections: HashMap::new(),
             unsaved: BTreeSet::new(),
             save_waiters: Vec::new(),
@@ -428,6 +441,22 @@ impl<C: Codec> QueueState<C> {
 
     pub(crate) fn group_ids(&self) -> Vec<GroupId> {
         self.groups.keys().copied().collect()
+    }
+
+    /// Returns a filter of a subscription or a consumer for which `predicate` is true.
+    pub(crate) fn find_filter(&self, predicate: fn(&str) -> bool) -> Option<String> {
+        let current = self
+            .groups
+            .values()
+            .filter_map(|group| group.filters.last());
+        let consumers = self
+            .consumers
+            .values()
+            .filter(|consumer| consumer.is_subscribed);
+        let mut filters = current
+            .map(|(_, filter)| filter)
+            .chain(consumers.map(|consumer| &consumer.attachment.filter));
+        filters.find(|filter| predicate(filter)).cloned()
     }
 
     /// Returns the number and the size of the stored messages.

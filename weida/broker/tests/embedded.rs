@@ -163,7 +163,8 @@ async fn job_that_makes_its_worker_return_from_main_is_dead_lettered() {
     let tls = Client::new().tls;
     let store = Arc::default();
     with_queue(QueueKind::Shared, &store, async |queue, url| {
-        queue.set_limits(QueueLimits::default().with_max_attempts(2));
+        let limits = QueueLimits::default().with_max_attempts(2);
+        queue.set_limits(limits.with_backoff(Duration::ZERO, Duration::ZERO));
         queue.enqueue(Message::new("bad", "bad")).await.unwrap();
         for job in 0..GOOD_JOBS {
             let job = Message::new(job.to_string(), "good");

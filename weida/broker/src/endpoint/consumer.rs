@@ -17,7 +17,7 @@ use weida_core::Fingerprint;
 
 use crate::codec::{Codec, Outgoing, RefusalAction};
 use crate::queue::Queue;
-use crate::state::{ConsumerKey, GroupId, Notice, Takeover, Verdict, Work};
+use crate::state::{ConsumerKey, GroupId, MAX_BACKOFF, Notice, Takeover, Verdict, Work};
 use crate::store::DeadLetterCause;
 
 /// Maximum number of deliveries on their way from the writer to the reader of reports.
@@ -236,8 +236,8 @@ impl<C: Codec> ConsumerTask<C> {
 
     /// Settles the deliveries as their reports arrive, until the writer has ended and none is left.
     ///
-    /// A consumer that returns a message is paused with a backoff. Other consumers can take the
-    /// message at once, and a single one does not retry it in a tight loop.
+    /// A consumer that returns a message is paused with a backoff, so that one that cannot work
+    /// leaves the messages to the others.
     async fn settle_all(&self, mut written: mpsc::Receiver<(u64, Sent)>) {
         let mut waiting = FuturesUnordered::new();
         let mut arrived = Vec::new();
@@ -274,6 +274,7 @@ impl<C: Codec> ConsumerTask<C> {
                                             }
                                         }
                                         Verdict::Rejected | Verdict::Skipped | Verdict::Damaged => {}
+                                        Verdict::Requeued if state.is_known_to_fail(self.key, seq) => {}
                                         _ => has_returned = true,
                                     }
                                     match state.settle(self.key, seq, verdict, now) {
@@ -287,7 +288,7 @@ impl<C: Codec> ConsumerTask<C> {
                         }
                         if has_returned && !std::mem::replace(&mut is_paused, true) {
                             let delay = first.saturating_mul(1 << pauses.min(20)).min(longest);
-                            let end = now + delay;
+                            let end = now + delay.min(MAX_BACKOFF);
                             let probe_at = state.probe_deadline(self.key, now);
                             pause.as_mut().reset(probe_at.map_or(end, |at| at.min(end)));
                             pauses += 1;

@@ -76,6 +76,12 @@ impl<C: Codec> Queue<C> {
         self.state.lock().group_ids().len() - usize::from(!self.has_subscriptions)
     }
 
+    /// Returns a filter of a durable subscription or a consumer for which `predicate` is true.
+    #[must_use]
+    pub fn find_filter(&self, predicate: fn(&str) -> bool) -> Option<String> {
+        self.state.lock().find_filter(predicate)
+    }
+
     /// Describes the durable subscriptions. The list is empty until the queue is loaded.
     #[must_use]
     pub fn subscriptions(&self) -> Vec<SubscriptionInfo> {

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 
@@ -51,6 +51,7 @@ impl<C: Codec> Queue<C> {
             self.append(&stop),
             self.maintain(&stop),
             overflow,
+            stop.run_until_cancelled(self.retry_requeued()),
             correction
         );
         self.save().await;
@@ -59,6 +60,18 @@ impl<C: Codec> Queue<C> {
             // Dropping the sender fails the commits that still wait.
             *self.next_commit.lock() = watch::Sender::new(None);
         });
+    }
+
+    /// Delivers each requeued message when its backoff has ended.
+    async fn retry_requeued(&self) {
+        loop {
+            let next = self.update(|state, now| state.retry_due(now));
+            let earlier = self.has_earlier_retry.notified();
+            match next {
+                Some(at) => _ = timeout_at(at, earlier).await,
+                None => earlier.await,
+            }
+        }
     }
 
     async fn load(&self) {

@@ -13,7 +13,7 @@ use super::{GroupId, QueueState};
 use crate::codec::Codec;
 
 /// Maximum number of unsettled messages of one consumer, and of all consumers on one connection.
-pub(super) const MAX_UNSETTLED: usize = 1024;
+pub(super) const MAX_UNSETTLED: usize = weida::ConsumerOptions::MAX_PREFETCH as usize;
 pub(super) const MAX_UNSETTLED_PER_CONNECTION: usize = 2048;
 /// A message that was in flight at this many connection losses is sent alone.
 const SUSPECT_AFTER: u32 = 2;
@@ -322,6 +322,7 @@ impl<C: Codec> QueueState<C> {
             Verdict::Done | Verdict::Rejected | Verdict::Skipped | Verdict::Damaged => {
                 if verdict == Verdict::Done {
                     group.successes += 1;
+                    group.processed_end = group.processed_end.max(seq + 1);
                     self.unfinished_probing.remove(&id);
                     consumer.probing = Probing::default();
                 }
@@ -345,8 +346,12 @@ impl<C: Codec> QueueState<C> {
             Verdict::Interrupted => _ = group.failures.entry(seq).or_default(),
             Verdict::Requeued => {
                 let probing = &mut consumer.probing;
-                if let Some(attempts) = group.record_requeue(seq, probing, max_attempts, now) {
+                if let Some(attempts) = group.record_requeue(seq, probing, &self.limits, now) {
                     return Some(attempts);
+                }
+                if let Some(at) = group.retry_at(seq) {
+                    self.wakeups.insert((at, id));
+                    self.has_earlier_retry |= self.wakeups.first() == Some(&(at, id));
                 }
             }
             Verdict::Misfit => {
@@ -394,6 +399,10 @@ impl<C: Codec> QueueState<C> {
             return;
         };
         group.ready.insert(seq);
+        // Such a message is found by its time, so no consumer needs to scan the others again.
+        if group.is_overtaken(seq) && group.retry_at(seq).is_some() {
+            return;
+        }
         for key in &group.consumers {
             if let Some(consumer) = self.consumers.get_mut(key) {
                 consumer.scan_from = consumer.scan_from.min(seq);
@@ -429,9 +438,9 @@ impl<C: Codec> QueueState<C> {
             {
                 consumer.probing = probing;
                 let probe = consumer.probing.choose(group, &self.log, filter, from);
-                probe.or_else(|| group.peek(&self.log, filter, &mut consumer.scan_from))
+                probe.or_else(|| group.next_for(&self.log, filter, &mut consumer.scan_from))
             } else {
-                group.peek(&self.log, filter, &mut consumer.scan_from)
+                group.next_for(&self.log, filter, &mut consumer.scan_from)
             };
             let Some(seq) = next else {
                 continue;
@@ -442,6 +451,7 @@ impl<C: Codec> QueueState<C> {
                 continue;
             }
             group.ready.remove(&seq);
+            group.has_just_retried = group.end_backoff(seq);
             *self.connections.entry(*connection).or_default() += 1;
             consumer.assign(seq, is_suspect);
             skipped = 0;

@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::QueueLimits;
+use super::backoff::MAX_BACKOFF;
 use super::group::{Group, Requeues};
 use super::log::Log;
 use crate::codec::Codec;
@@ -22,6 +24,11 @@ pub(super) const SAME_TOPIC_AFTER: Duration = Duration::from_secs(30);
 /// How long after a requeue the next consumer still starts with a probe. Kubernetes waits up to five
 /// minutes before it restarts a program.
 pub(super) const RESTART_WITHIN: Duration = Duration::from_mins(6);
+/// How long a message must have failed while others succeeded, before it is dead-lettered.
+pub(super) const MIN_FAILING_TIME: Duration = Duration::from_mins(10);
+/// The most that one attempt adds to that time. In a longer interval, no other message has succeeded
+/// for a while.
+const MAX_ATTEMPT_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of waiting messages among which a probe is chosen.
 const MAX_CANDIDATES: usize = 1024;
 
@@ -50,12 +57,13 @@ struct DueProbe {
 }
 
 impl Group {
-    /// Records a requeue. Returns the number of attempts if the message has used them up.
+    /// Records a requeue, and starts the message's backoff. Returns the number of attempts instead if
+    /// the message must be dead-lettered.
     pub(super) fn record_requeue(
         &mut self,
         seq: u64,
         probing: &mut Probing,
-        max_attempts: u32,
+        limits: &QueueLimits,
         now: Instant,
     ) -> Option<u32> {
         let successes = self.successes;
@@ -64,13 +72,30 @@ impl Group {
             attempts: 1,
             successes,
             first_at: now,
+            attempted_at: now,
+            failing_for: Duration::ZERO,
+            backoff: Duration::ZERO,
+            retry_at: now,
         });
         if std::mem::replace(&mut requeues.successes, successes) != successes {
-            requeues.attempts += 1;
-            if requeues.attempts >= max_attempts {
+            requeues.attempts = requeues.attempts.saturating_add(1);
+            requeues.failing_for += (now - requeues.attempted_at).min(MAX_ATTEMPT_INTERVAL);
+            requeues.attempted_at = now;
+            let is_lowered = limits.max_attempts < QueueLimits::DEFAULT_MAX_ATTEMPTS;
+            if requeues.attempts >= limits.max_attempts
+                && (is_lowered || requeues.failing_for >= MIN_FAILING_TIME)
+            {
                 return Some(requeues.attempts);
             }
         }
+        let (first, longest) = limits.backoff;
+        requeues.backoff = (requeues.backoff * 2)
+            .max(first)
+            .min(longest)
+            .min(MAX_BACKOFF);
+        requeues.retry_at = now + requeues.backoff;
+        self.retries.insert((requeues.retry_at, seq));
+        self.retry_clock = now;
         probing.on_requeue(seq, requeues.first_at + SAME_TOPIC_AFTER, now);
         None
     }
@@ -147,9 +172,12 @@ impl Probing {
             from = seq + 1;
             let row = log.row(seq);
             let is_first = row.is_some_and(|row| topics.insert(Arc::clone(&row.topic)));
-            if seq > due.after && is_first {
+            if seq <= due.after || group.is_backing_off(seq) {
+                continue;
+            }
+            if is_first {
                 firsts.push(seq);
-            } else if seq > due.after && due.may_overtake {
+            } else if due.may_overtake {
                 followers.push(seq);
             }
         }

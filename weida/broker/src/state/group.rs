@@ -33,6 +33,14 @@ pub(super) struct Group {
     pub(super) failures: HashMap<u64, Failures>,
     /// The number of messages that consumers have processed.
     pub(super) successes: u64,
+    /// No message from this sequence number on has been processed.
+    pub(super) processed_end: u64,
+    /// The requeued messages that have not been delivered again, by the end of their backoff.
+    pub(super) retries: BTreeSet<(Instant, u64)>,
+    /// The backoffs up to this time have ended.
+    pub(super) retry_clock: Instant,
+    /// Whether the last delivery was one of `retries`.
+    pub(super) has_just_retried: bool,
     /// The consumers, in the order in which they get the next messages.
     pub(super) consumers: VecDeque<ConsumerKey>,
     /// The number and size of all messages that the group holds.
@@ -82,6 +90,13 @@ pub(super) struct Requeues {
     /// The group's number of successes at the latest one.
     pub(super) successes: u64,
     pub(super) first_at: Instant,
+    /// When the latest attempt failed.
+    pub(super) attempted_at: Instant,
+    /// How long the message has failed while others succeeded.
+    pub(super) failing_for: Duration,
+    /// The latest backoff, and its end.
+    pub(super) backoff: Duration,
+    pub(super) retry_at: Instant,
 }
 
 impl Group {
@@ -95,6 +110,10 @@ impl Group {
             overflowing: BTreeSet::new(),
             failures: HashMap::new(),
             successes: 0,
+            processed_end: 0,
+            retries: BTreeSet::new(),
+            retry_clock: now,
+            has_just_retried: false,
             consumers: VecDeque::new(),
             messages: 0,
             bytes: 0,
@@ -176,6 +195,7 @@ impl Group {
         self.bytes -= u64::from(size);
         self.missed_notice.take_if(|(noticed, _)| *noticed == seq);
         if !self.failures.is_empty() {
+            self.end_backoff(seq);
             self.failures.remove(&seq);
         }
     }
@@ -206,10 +226,7 @@ impl Group {
         filter: &str,
         from: &mut u64,
     ) -> Option<u64> {
-        let is_wanted = |seq: u64| {
-            let matches = |row: &Row| filter::matches(&row.topic, filter);
-            filter.is_empty() || log.row(seq).is_some_and(matches)
-        };
+        let is_wanted = |seq: u64| log.matches(seq, filter);
         let mut next = self
             .ready
             .range(*from..)

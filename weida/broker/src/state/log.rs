@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use smart_default::SmartDefault;
 use tokio::time::Instant;
+use weida_core::filter;
 
 use crate::codec::Codec;
 use crate::store::IndexEntry;
@@ -52,6 +53,12 @@ impl<C: Codec> Log<C> {
 
     pub(super) fn row(&self, seq: u64) -> Option<&Row> {
         self.rows.get(&seq)
+    }
+
+    /// Returns whether the topic of a message matches `filter`.
+    pub(super) fn matches(&self, seq: u64, filter: &str) -> bool {
+        let matches = |row: &Row| filter::matches(&row.topic, filter);
+        filter.is_empty() || self.row(seq).is_some_and(matches)
     }
 
     pub(super) fn range(&self, range: Range<u64>) -> impl Iterator<Item = (&u64, &Row)> {

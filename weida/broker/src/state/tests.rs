@@ -5,7 +5,7 @@ use std::ops::Range;
 use weida_core::Fingerprint;
 
 use super::dispatch::{MAX_UNSETTLED, MAX_UNSETTLED_PER_CONNECTION};
-use super::evidence::{RESTART_WITHIN, SAME_TOPIC_AFTER};
+use super::evidence::{MIN_FAILING_TIME, RESTART_WITHIN, SAME_TOPIC_AFTER};
 use super::overflow::{EXCESS_MESSAGES, STALLED_AFTER};
 use super::producers::{MAX_NAMES_PER_KEY, MAX_RANGES};
 use super::subscriptions::{MAX_PER_KEY, RegisterError};
@@ -263,6 +263,118 @@ fn probes_find_poison_messages_at_a_prefetch_of_one() {
         poison.sort_unstable();
         assert_eq!((done, poison), (Vec::from_iter(2..20), vec![0, 1]));
     }
+}
+
+/// The result of [`Fixture::work_in_time`]. Times count from its start.
+#[derive(Default)]
+struct Worked {
+    done: Vec<(u64, Duration)>,
+    requeued: Vec<(u64, Duration)>,
+    poison: Vec<(u64, Duration)>,
+}
+
+impl Fixture {
+    const STEP: Duration = Duration::from_millis(100);
+
+    /// Runs `consumers` with the default limits. In each step, `arrives` says whether a message is
+    /// added, and each consumer settles what it has.
+    fn work_in_time(
+        &mut self,
+        consumers: &[ConsumerKey],
+        time: Duration,
+        arrives: impl Fn(Duration) -> bool,
+        fails: impl Fn(u64, Duration) -> bool,
+    ) -> Worked {
+        self.state.limits = QueueLimits::default();
+        let mut worked = Worked::default();
+        let mut at = Duration::ZERO;
+        while at < time {
+            self.state.retry_due(self.now);
+            self.send("a", usize::from(arrives(at)));
+            for &consumer in consumers {
+                for seq in self.receive(consumer) {
+                    self.state.refund(consumer);
+                    if !fails(seq, at) {
+                        self.settle(consumer, &[seq], Verdict::Done);
+                        worked.done.push((seq, at));
+                    } else if self.settle(consumer, &[seq], Verdict::Requeued).is_empty() {
+                        worked.requeued.push((seq, at));
+                    } else {
+                        self.settle(consumer, &[seq], Verdict::Skipped);
+                        worked.poison.push((seq, at));
+                    }
+                }
+            }
+            at += Self::STEP;
+            self.now += Self::STEP;
+        }
+        worked
+    }
+}
+
+#[test]
+fn requeued_job_waits_by_its_own_backoff_and_is_dead_lettered_after_ten_minutes() {
+    for workers in [1, 3] {
+        let mut queue = Fixture::new(false);
+        queue.send("a", 2);
+        let consumers =
+            Vec::from_iter((0..workers).map(|id| queue.attach(SHARED_GROUP, id, "", 4)));
+        let time = Duration::from_mins(12);
+        let worked = queue.work_in_time(&consumers, time, |_| true, |seq, _| seq == 0);
+        let mut backoff = QueueLimits::default().backoff.0;
+        for pair in worked.requeued.windows(2) {
+            assert_eq!(pair[1].1 - pair[0].1, backoff);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+        }
+        let [(0, at)] = worked.poison[..] else {
+            panic!("{:?}", worked.poison);
+        };
+        assert!((MIN_FAILING_TIME..=MIN_FAILING_TIME + MAX_BACKOFF).contains(&at));
+        assert_eq!(queue.state.size().0, 0, "no other job waits");
+    }
+}
+
+#[test]
+fn time_without_other_successes_does_not_count_against_a_job() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 2);
+    let consumer = queue.attach(SHARED_GROUP, 1, "", 4);
+    let is_busy = |at: Duration| !(300..3000).contains(&at.as_secs());
+    let fails = |seq, at: Duration| seq == 0 && at.as_secs() < 3100;
+    let worked = queue.work_in_time(&[consumer], Duration::from_secs(3200), is_busy, fails);
+    assert_eq!(worked.poison, []);
+    assert!(worked.done.iter().any(|(seq, _)| *seq == 0));
+}
+
+#[test]
+fn backoffs_keep_the_order_after_an_outage() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 20);
+    let consumer = queue.attach(SHARED_GROUP, 1, "", 4);
+    let is_down = |_, at| at < Duration::from_mins(20);
+    let worked = queue.work_in_time(&[consumer], Duration::from_mins(21), |_| false, is_down);
+    let done = Vec::from_iter(worked.done.iter().map(|(seq, _)| *seq));
+    assert_eq!(done, Vec::from_iter(0..20));
+}
+
+#[test]
+fn many_failing_jobs_leave_room_for_the_others() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 2001);
+    let first = queue.attach(SHARED_GROUP, 1, "", 1000);
+    let second = queue.attach(SHARED_GROUP, 2, "", 1001);
+    queue.work_in_time(
+        &[first, second],
+        Fixture::STEP,
+        |_| false,
+        |seq, _| seq < 2000,
+    );
+    queue.state.detach(first);
+    queue.state.detach(second);
+    // This worker needs 100 s to try each of them once, so one is always due.
+    let slow = queue.attach(SHARED_GROUP, 3, "", 2);
+    let worked = queue.work_in_time(&[slow], Fixture::STEP * 100, |_| true, |seq, _| seq < 2000);
+    assert!(worked.done.len() >= 95, "{}", worked.done.len());
 }
 
 #[test]
