@@ -423,6 +423,11 @@ impl RouteHandle {
         fan_out.map_or(0, |fan_out| fan_out.peers())
     }
 
+    /// See [`FanOut::warning`].
+    pub(crate) fn subscriber_warning(&self) -> Option<String> {
+        self.fan_out.get()?.upgrade()?.warning()
+    }
+
     /// See [`FanOut::awaited_readers`].
     pub(crate) fn awaited_readers(&self) -> Vec<RouteId> {
         let fan_out = self.fan_out.get().and_then(Weak::upgrade);

@@ -31,6 +31,7 @@ mod errors;
 mod link;
 mod listener;
 pub mod metrics;
+mod mqtt_filter;
 mod origin;
 mod peer_path;
 mod routes;

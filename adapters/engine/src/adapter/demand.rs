@@ -28,6 +28,11 @@ pub trait FanOut: Send + Sync + fmt::Debug {
     fn slow_subscriber(&self) -> Option<String> {
         None
     }
+
+    /// Describes a likely mistake of a current subscriber, with its remedy.
+    fn warning(&self) -> Option<String> {
+        None
+    }
 }
 
 /// A remote publisher to which a source subscribes.

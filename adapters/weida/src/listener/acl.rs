@@ -27,6 +27,7 @@ use weida_engine::{Rejection, RouteTable, Untrusted};
 
 use crate::errors::{MAX_REFUSED_PAUSE, OWN_KEY_REJECTED, PEER_KEY_REJECTED};
 use crate::metrics::FailedHandshakes;
+use crate::mqtt_filter;
 use crate::sites;
 use crate::sites::Sites;
 
@@ -204,7 +205,9 @@ impl ListenerAcl {
     ) -> bool {
         let principal = Principal::of(peer);
         let allowed = self.allows(RefusedOp::Subscribe, principal, path);
-        if !allowed {
+        if allowed {
+            mqtt_filter::warn_if_suspect(path, peer, filter);
+        } else {
             self.record_denial(RefusedOp::Subscribe, principal, None, path);
             info!(
                 code = "GRT001",

@@ -69,7 +69,10 @@ impl<'a> MetadataEncoder<'a> {
         topic: String,
     ) -> Result<TransferMeta, SendFailure> {
         let origin = self.origin_extensions(envelope);
-        encode(envelope, Some(topic), origin).ok_or_else(|| gateway_required_failure(envelope))
+        let meta = encode(envelope, Some(topic), origin);
+        let mut meta = meta.ok_or_else(|| gateway_required_failure(envelope))?;
+        set_arrival(&mut meta, envelope);
+        Ok(meta)
     }
 
     fn origin_extensions(&mut self, envelope: &Envelope) -> ExtensionsBuf {
@@ -117,7 +120,8 @@ impl Codec for EnvelopeCodec {
     fn encode(envelope: &Envelope) -> Option<Outgoing> {
         let topic = Some(envelope.topic.as_str()).filter(|topic| !topic.is_empty());
         let origin = encode_origin(&envelope.via, listener(&envelope.session));
-        let meta = encode(envelope, topic.map(str::to_owned), origin)?;
+        let mut meta = encode(envelope, topic.map(str::to_owned), origin)?;
+        set_arrival(&mut meta, envelope);
         Some(Outgoing::new(meta, envelope.payload.clone()))
     }
 
@@ -251,7 +255,7 @@ pub(crate) fn encode_reply(reply: &Reply) -> Option<TransferMeta> {
 }
 
 /// Adds the time at which the first gateway received the message.
-pub(crate) fn set_arrival(meta: &mut TransferMeta, envelope: &Envelope) {
+fn set_arrival(meta: &mut TransferMeta, envelope: &Envelope) {
     insert(&mut meta.extensions, ARRIVAL, envelope.arrival_nanos());
 }
 

@@ -40,6 +40,7 @@ use self::stalled::SiteQueue;
 use self::store::GatewayStore;
 use crate::config::{SinkConfig, SinkPattern, WeidaConfig, is_inlet};
 use crate::listener::Listener;
+use crate::mqtt_filter;
 use crate::peer_path;
 use crate::peer_path::PeerPath;
 use crate::routes::headers::EnvelopeCodec;
@@ -116,6 +117,11 @@ impl FanOut for QueueLease {
         let own = Arc::strong_count(&self.own_consumers) - 1;
         let consumers = usize::try_from(self.queue.stats().consumers);
         consumers.unwrap_or(usize::MAX).saturating_sub(own)
+    }
+
+    fn warning(&self) -> Option<String> {
+        let filter = self.queue.find_filter(mqtt_filter::is_suspect)?;
+        Some(mqtt_filter::describe(&filter))
     }
 }
 

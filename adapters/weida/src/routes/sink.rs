@@ -16,10 +16,10 @@ use weida_engine::{ConnectionState, Delivery, Outcome, Refusal, RouteId, SinkHan
 
 pub(crate) use self::push::PushSink;
 pub(crate) use self::request::RequestSink;
-use super::headers::set_arrival;
 use super::linked::subscribers::Subscribers;
 use super::topic::destination_topic;
 use crate::errors::SendFailure;
+use crate::mqtt_filter;
 use crate::routes::headers::MetadataEncoder;
 use crate::routes::route::WeidaRoute;
 
@@ -80,7 +80,7 @@ impl Publishers {
         {
             return Ok(Outcome::Published { copies, dropped });
         }
-        let mut meta = match encoder.encode_with_topic(envelope, topic) {
+        let meta = match encoder.encode_with_topic(envelope, topic) {
             Ok(meta) => meta,
             Err(failure) if copies + dropped == 0 => return Err(failure),
             Err(_) => {
@@ -90,7 +90,6 @@ impl Publishers {
                 });
             }
         };
-        set_arrival(&mut meta, envelope);
         let topic = meta.topic.as_deref().unwrap_or_default();
         for publisher in &self.plain {
             let Ok(published) = publisher.publish_with(topic, &meta, envelope.payload.clone())
@@ -132,6 +131,13 @@ impl FanOut for Publishers {
 
     fn slow_subscriber(&self) -> Option<String> {
         self.gateways.slow_subscriber().map(|key| key.to_string())
+    }
+
+    fn warning(&self) -> Option<String> {
+        let mut publishers = self.plain.iter();
+        let filter = publishers.find_map(|plain| plain.find_filter(mqtt_filter::is_suspect));
+        let filter = filter.or_else(|| self.gateways.find_filter(mqtt_filter::is_suspect))?;
+        Some(mqtt_filter::describe(&filter))
     }
 
     fn topic_drops(&self) -> Vec<TopicDrops> {

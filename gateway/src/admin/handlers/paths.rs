@@ -20,6 +20,9 @@ pub(crate) struct PathView {
     readers: Vec<String>,
     /// The number of peers that subscribe to it or consume it.
     peers: usize,
+    /// A likely mistake of a peer or a durable subscription, such as a filter in MQTT's spelling.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
 }
 
 impl PathView {
@@ -35,6 +38,7 @@ impl PathView {
                 view.writers.push(name.to_owned());
                 // All writers of a path have the same peers.
                 view.peers = view.peers.max(route.peers());
+                view.warning = view.warning.take().or_else(|| route.subscriber_warning());
             }
             if let Some((kind, path)) = config.source.own_path.zip(config.source.address.as_ref()) {
                 let view = paths.entry(path).or_insert_with(|| Self::new(path, kind));
@@ -54,6 +58,7 @@ impl PathView {
             writers: Vec::new(),
             readers: Vec::new(),
             peers: 0,
+            warning: None,
         }
     }
 }

@@ -73,6 +73,7 @@ pub(in crate::cli) fn problems(screen: Screen, status: &Value) -> String {
         }
     }
     all.extend(items("denied_peers").map(denial));
+    all.extend(items("paths").filter_map(path_warning));
     all.sort_by_key(|(_, problem)| match &*problem.label {
         "critical" => 0,
         "warning" => 1,
@@ -130,6 +131,11 @@ fn duration(item: &Value) -> String {
         Some(seconds) if seconds >= 1.0 => format!(" (for {})", short_duration(seconds as u64)),
         Some(_) | None => String::new(),
     }
+}
+
+fn path_warning(path: &Value) -> Option<(String, Problem)> {
+    let [path, warning] = ["path", "warning"].map(|key| sanitize(&path[key]));
+    (!warning.is_empty()).then(|| (path, Problem::new("warning", warning)))
 }
 
 fn denial(denied: &Value) -> (String, Problem) {

@@ -1,7 +1,9 @@
 //! Tests of weida queues and durable subscriptions, with the runtime's queue clients.
 
+use std::time::{Duration, SystemTime};
+
 use tokio::time::timeout;
-use weida::{Acknowledgement, ClientTls, Error, TransferMeta, Trust};
+use weida::{Acknowledgement, ClientTls, ConsumerOptions, Error, TransferMeta, Trust};
 
 use crate::common::queues::{Hub, JOBS, expect, new_peer};
 use crate::common::running::{MQTT, MqttStream, TIMEOUT, wait_until};
@@ -530,4 +532,58 @@ async fn number_is_stored_once_for_each_route_that_brings_it() {
         wait_until(|| delivered() > before);
     }
     assert_eq!(hub.queue(0)["messages"], 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_message_keeps_its_time_of_arrival_across_a_restart() {
+    let mut hub = Hub::run(JOBS);
+    let producer = hub.producer("/jobs").await;
+    // The gateway's time is in milliseconds, and ignores a small step of the clock.
+    let tolerance = Duration::from_millis(200);
+    let before = SystemTime::now() - tolerance;
+    producer.send("1").await.unwrap();
+    let after = SystemTime::now() + tolerance;
+    hub.restart();
+    let consumer = hub.consumer("/jobs").await;
+    let arrived = expect(&consumer, "1").await.received_at().unwrap();
+    assert!((before..after).contains(&arrived), "{arrived:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn filter_in_mqtt_spelling_is_reported_while_its_subscription_exists() {
+    let live = "[[route]]\nname = 'live'\nfrom.weida = '/source'\nto.weida = '/live'";
+    let hub = Hub::run(&format!("{EVENTS}{live}"));
+    let warnings = || {
+        let status = hub.gateway.get("status");
+        let paths = status["paths"].as_array().unwrap().iter();
+        paths.filter(|path| path["warning"].is_string()).count()
+    };
+    let subscriber = hub.runtime.subscriber(new_peer());
+    subscriber.subscribe("plant/+/temp").await.unwrap();
+    subscriber
+        .connect(&format!("{}/live", hub.url))
+        .await
+        .unwrap();
+    assert_eq!(hub.gateway.wait_for_log("WEI013")["path"], "/live");
+    let options = ConsumerOptions::default().with_durable_name("history");
+    let durable = hub
+        .runtime
+        .queue_consumer(new_peer(), options.with_filter("plant/7/temp"));
+    durable
+        .connect(&format!("{}/events", hub.url))
+        .await
+        .unwrap();
+    durable.close().await;
+    wait_until(|| warnings() == 2);
+    let status = hub.gateway.stdout_of("status");
+    for text in [
+        "/live: the filter",
+        "plant.*.temp",
+        "/events: the filter",
+        "plant.7.temp",
+    ] {
+        assert!(status.contains(text), "{status}");
+    }
+    drop(subscriber);
+    wait_until(|| warnings() == 1);
 }

@@ -31,6 +31,7 @@ use crate::link::receiver::{Confirm, LinkReceiver, PeerShare, ReceiverEvent};
 use crate::link::stream::{LinkStream, StreamEnd};
 use crate::listener::Listener;
 use crate::listener::acl::{ListenerAcl, Principal};
+use crate::mqtt_filter;
 use crate::routes::queue::ServedQueue;
 use crate::routes::resync::next_request;
 use crate::runtime::RuntimeContext;
@@ -385,6 +386,8 @@ impl Grant<'_> {
                     is_standby,
                 },
             ) => {
+                let peer = stream.connection().peer();
+                mqtt_filter::warn_if_suspect(&self.path, peer.as_ref(), &filter);
                 let mut consumer = LocalConsumer::default();
                 // Both keys of a site are the same consumer.
                 consumer.peer = self.server.sites.site_of(stream.connection());
@@ -402,8 +405,9 @@ impl Grant<'_> {
                 },
                 Purpose::Subscribe { id },
             ) => {
+                let path = self.path.clone();
                 subscribers
-                    .serve(stream, id, *compress, self.revoked(&service))
+                    .serve(stream, &path, id, *compress, self.revoked(&service))
                     .await
             }
             (Service::Requests(responders, key), Purpose::Reply) => {

@@ -23,6 +23,7 @@ use crate::link::frame::{Frame, RefusalCode};
 use crate::link::message::{self, Encoded};
 use crate::link::sender::{LinkSender, SendOptions, SenderEvent};
 use crate::link::stream::LinkStream;
+use crate::mqtt_filter;
 use crate::routes::sent_state::{Digest, SentState, SentValue};
 
 /// The most messages that wait for one subscriber. All subscribers share the payloads.
@@ -105,6 +106,15 @@ impl Subscribers {
             .any(|subscriber| !subscriber.filters.lock().is_empty())
     }
 
+    /// Returns a filter of a subscriber for which `predicate` is true.
+    pub(crate) fn find_filter(&self, predicate: fn(&str) -> bool) -> Option<String> {
+        self.list.lock().iter().find_map(|subscriber| {
+            let filters = subscriber.filters.lock();
+            let found = filters.iter().find(|filter| predicate(filter));
+            found.map(ToString::to_string)
+        })
+    }
+
     /// Returns whether no subscriber has room for a payload, or `None` without subscribers.
     pub(crate) fn is_full(&self, bytes: usize) -> Option<bool> {
         let list = self.list.lock();
@@ -171,6 +181,7 @@ impl Subscribers {
     pub(super) async fn serve(
         &self,
         mut stream: LinkStream,
+        path: &str,
         id: u64,
         compress: bool,
         revoked: impl Future<Output = RefusalCode>,
@@ -183,6 +194,9 @@ impl Subscribers {
             },
             _ = &mut revoked => return,
         };
+        for filter in &filters {
+            mqtt_filter::warn_if_suspect(path, stream.connection().peer().as_ref(), filter);
+        }
         let (queue, mut queued) = mpsc::channel(MAX_MESSAGES);
         let subscriber = Arc::new(Subscriber {
             connection: stream.connection().id(),

@@ -16,7 +16,7 @@ use weida_engine::{
 use super::BATCH;
 use crate::client::LinkState;
 use crate::errors::SendFailure;
-use crate::routes::headers::{MetadataEncoder, decode, set_arrival};
+use crate::routes::headers::{MetadataEncoder, decode};
 use crate::routes::route::WeidaRoute;
 
 /// Interval at which a pending request checks whether its requester is still waiting.
@@ -62,10 +62,7 @@ impl RequestSink<'_> {
                     is_closed = taken.is_none();
                     for delivery in batch.drain(..) {
                         match encoder.encode(&delivery.envelope) {
-                            Ok(mut meta) => {
-                                set_arrival(&mut meta, &delivery.envelope);
-                                exchanges.push(context.run(delivery, meta));
-                            }
+                            Ok(meta) => exchanges.push(context.run(delivery, meta)),
                             Err(failure) => failure.complete(self.sink, delivery.id, &self.url),
                         }
                     }
