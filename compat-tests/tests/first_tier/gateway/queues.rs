@@ -194,6 +194,24 @@ async fn consume_command_takes_only_the_messages_that_it_prints() {
         let (code, stdout, stderr) = run_command(&weida, &arguments, b"").await;
         assert_eq!((code, &*stdout), (Some(0), expected), "{stderr}");
     }
+    for topic in ["a", "b", "c"] {
+        run_command(&weida, &["request", "-t", topic, "-m", "4", &url], b"").await;
+    }
+    let arguments = [
+        "consume",
+        &url,
+        "-t",
+        "b",
+        "-t",
+        "c",
+        "--with-topic",
+        "--count",
+        "2",
+    ];
+    let (_, stdout, _) = run_command(&weida, &arguments, b"").await;
+    assert!(matches!(&*stdout, "b 4\nc 4" | "c 4\nb 4"), "{stdout}");
+    let (_, json, _) = run_command(&weida, &["consume", &url, "--json", "--count", "1"], b"").await;
+    assert!(json.contains(r#""received_at":"2"#), "{json}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,7 @@
 
 mod commands;
 mod measure;
+mod options;
 mod output;
 mod patterns;
 mod process;

@@ -1,5 +1,6 @@
 //! Command-line arguments of `weida`. The doc comments are the `--help` text.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::builder::{RangedU64ValueParser, TypedValueParser};
@@ -117,7 +118,13 @@ pub(crate) struct DialArgs {
     #[arg(long, value_name = "PEM")]
     pub(crate) ca: Option<PathBuf>,
     /// Client certificate and private key. The file is created (mode 0600) if it does not exist.
-    #[arg(long, value_name = "PEM")]
+    /// The variable may also hold the contents of such a file.
+    #[arg(
+        long,
+        value_name = "PEM",
+        env = "WEIDA_IDENTITY",
+        hide_env_values = true
+    )]
     pub(crate) identity: Option<PathBuf>,
     /// Connection timeout in seconds.
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = up_to(3600))]
@@ -126,6 +133,29 @@ pub(crate) struct DialArgs {
     /// to stderr.
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+/// Options of the commands that send one message.
+#[derive(Debug, clap::Args)]
+pub(crate) struct MessageArgs {
+    /// Send this text instead of a file or stdin.
+    #[arg(
+        short,
+        long,
+        value_name = "TEXT",
+        conflicts_with = "file",
+        allow_hyphen_values = true
+    )]
+    pub(crate) message: Option<OsString>,
+    /// Topic of the message.
+    #[arg(short, long, value_parser = max_len(MAX_TOPIC_BYTES))]
+    pub(crate) topic: Option<String>,
+    /// Header of the message, as `NAME:VALUE` or `NAME=VALUE`. Repeat for each header.
+    #[arg(short = 'H', long = "header", value_name = "NAME:VALUE", value_parser = parse_header)]
+    pub(crate) headers: Vec<(String, String)>,
+    /// Content type of the message.
+    #[arg(long, value_name = "TYPE", value_parser = max_len(MAX_CONTENT_TYPE_BYTES))]
+    pub(crate) content_type: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -138,12 +168,8 @@ pub(crate) struct SendArgs {
     /// Timeout for `--wait` in seconds. Exits with 1; the message may still be delivered.
     #[arg(long, value_name = "S", default_value_t = 30, value_parser = up_to(3600))]
     pub(crate) wait_timeout: u64,
-    /// Topic of the message.
-    #[arg(long, value_parser = max_len(MAX_TOPIC_BYTES))]
-    pub(crate) topic: Option<String>,
-    /// Content type of the message.
-    #[arg(long, value_name = "TYPE", value_parser = max_len(MAX_CONTENT_TYPE_BYTES))]
-    pub(crate) content_type: Option<String>,
+    #[command(flatten)]
+    pub(crate) content: MessageArgs,
     /// Address of the puller.
     pub(crate) url: String,
     /// File to send. Reads stdin if omitted or `-`.
@@ -154,12 +180,12 @@ pub(crate) struct SendArgs {
 pub(crate) struct RequestArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// Topic of the request.
-    #[arg(long, value_parser = max_len(MAX_TOPIC_BYTES))]
-    pub(crate) topic: Option<String>,
-    /// Content type of the request.
-    #[arg(long, value_name = "TYPE", value_parser = max_len(MAX_CONTENT_TYPE_BYTES))]
-    pub(crate) content_type: Option<String>,
+    #[command(flatten)]
+    pub(crate) content: MessageArgs,
+    /// Seconds to wait for the complete reply, once connected. Exits with 5; the request may still
+    /// be processed. Waits without a limit by default.
+    #[arg(long, value_name = "S", value_parser = parse_interval)]
+    pub(crate) timeout: Option<f64>,
     /// Name of this producer. A queue stores a message with the same key, name and `--sequence`
     /// only once, so it is safe to send it again.
     #[arg(long, value_name = "NAME", requires_all = ["identity", "sequence"], value_parser = max_len(128))]
@@ -178,17 +204,25 @@ pub(crate) struct SubArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
     /// Topic filter, such as `plant.*.temp`: `*` matches one segment and a final `#` matches the
-    /// rest. Matches all topics by default.
-    #[arg(long, default_value = "")]
-    pub(crate) filter: String,
+    /// rest. Repeat for each filter. Matches all topics by default.
+    #[arg(
+        short = 't',
+        long = "filter",
+        value_name = "FILTER",
+        default_value = ""
+    )]
+    pub(crate) filters: Vec<String>,
     /// Exit after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
     /// How payloads are delimited on stdout.
     #[arg(long, value_enum, default_value_t = Framing::Line)]
     pub(crate) framing: Framing,
-    /// Maximum payload size for `--framing length` and `--json`. Larger messages are skipped with
-    /// a warning.
+    /// Print each topic to stdout, followed by a space and the payload.
+    #[arg(long, conflicts_with_all = ["json", "framing"])]
+    pub(crate) with_topic: bool,
+    /// Maximum payload size for `--framing length`, `--with-topic` and `--json`. Larger messages are
+    /// skipped with a warning.
     #[arg(long, value_name = "N", default_value_t = 64 * 1024 * 1024)]
     pub(crate) max_bytes: usize,
     /// Address of the publisher.
@@ -210,15 +244,24 @@ pub(crate) struct ConsumeArgs {
     /// machine, it gets its unacknowledged messages at once.
     #[arg(long, value_name = "NAME", requires = "identity", value_parser = max_len(128))]
     pub(crate) instance: Option<String>,
-    /// Topic filter, such as `plant.*.temp`. Matches all topics by default.
-    #[arg(long, default_value = "")]
-    pub(crate) filter: String,
+    /// Topic filter, such as `plant.*.temp`. Repeat for each filter, except with `--name`. Matches
+    /// all topics by default.
+    #[arg(
+        short = 't',
+        long = "filter",
+        value_name = "FILTER",
+        default_value = ""
+    )]
+    pub(crate) filters: Vec<String>,
     /// Exit after this many messages.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) count: Option<u64>,
     /// How payloads are delimited on stdout.
     #[arg(long, value_enum, default_value_t = Framing::Line)]
     pub(crate) framing: Framing,
+    /// Print each topic to stdout, followed by a space and the payload.
+    #[arg(long, conflicts_with_all = ["json", "framing"])]
+    pub(crate) with_topic: bool,
     /// Maximum payload size. Larger messages are rejected with a warning.
     #[arg(long, value_name = "N", default_value_t = 64 * 1024 * 1024)]
     pub(crate) max_bytes: usize,
@@ -246,9 +289,14 @@ pub(crate) struct DishArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
     /// Topic filter, such as `plant.*.temp`: `*` matches one segment and a final `#` matches the
-    /// rest. Matches all topics by default.
-    #[arg(long, default_value = "")]
-    pub(crate) filter: String,
+    /// rest. Repeat for each filter. Matches all topics by default.
+    #[arg(
+        short = 't',
+        long = "filter",
+        value_name = "FILTER",
+        default_value = ""
+    )]
+    pub(crate) filters: Vec<String>,
     /// Ask the radio to drop messages older than this many milliseconds.
     #[arg(long, value_name = "MS")]
     pub(crate) max_age: Option<u64>,
@@ -278,6 +326,15 @@ pub(crate) struct SurveyArgs {
     /// How long to wait for replies, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = up_to(3_600_000))]
     pub(crate) deadline: u64,
+    /// Send this text instead of a file or stdin.
+    #[arg(
+        short,
+        long,
+        value_name = "TEXT",
+        conflicts_with = "file",
+        allow_hyphen_values = true
+    )]
+    pub(crate) message: Option<OsString>,
     /// File to send as the request. Reads stdin if omitted or `-`.
     #[arg(long)]
     pub(crate) file: Option<PathBuf>,
@@ -501,6 +558,8 @@ enum ValueError {
     SizeTooLarge,
     #[error("expected a number of seconds from 0 to 86400")]
     NotAnInterval,
+    #[error("expected NAME:VALUE")]
+    NotAHeader,
     #[error("{len} bytes; at most {max} are allowed")]
     TooLong { len: usize, max: usize },
 }
@@ -511,6 +570,14 @@ fn parse_size(text: &str) -> Result<usize, ValueError> {
         Ok(bytes @ ..=MAX_PAYLOAD_BYTES) => Ok(bytes),
         Ok(_) => Err(ValueError::SizeTooLarge),
         Err(_) => Err(ValueError::NotASize),
+    }
+}
+
+/// Parses a header. Spaces before the value are ignored, as in HTTP.
+fn parse_header(text: &str) -> Result<(String, String), ValueError> {
+    match text.split_once([':', '=']) {
+        Some((name, value)) if !name.is_empty() => Ok((name.into(), value.trim_start().into())),
+        Some(_) | None => Err(ValueError::NotAHeader),
     }
 }
 

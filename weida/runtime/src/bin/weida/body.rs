@@ -1,7 +1,8 @@
 //! Streams a payload from a file or stdin into a transfer, in constant memory and with a progress
 //! bar.
 
-use std::io::IsTerminal;
+use std::ffi::OsStr;
+use std::io::{Cursor, IsTerminal};
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,6 +25,18 @@ pub(crate) struct PayloadSource {
 }
 
 impl PayloadSource {
+    /// Uses the text of `-m`, or else calls [`open`](Self::open).
+    pub(crate) async fn new(text: Option<&OsStr>, file: Option<&Path>) -> Result<Self, CliError> {
+        let Some(text) = text else {
+            return Self::open(file).await;
+        };
+        let bytes = text.as_encoded_bytes().to_vec();
+        Ok(Self {
+            len: Some(bytes.len() as u64),
+            reader: Box::new(Cursor::new(bytes)),
+        })
+    }
+
     /// Opens `file`, or stdin if it is `None` or `-`.
     pub(crate) async fn open(file: Option<&Path>) -> Result<Self, CliError> {
         let Some(path) = file.filter(|path| *path != Path::new("-")) else {

@@ -10,7 +10,7 @@ use weida::{ClientTls, Drained, Identity, PeerEvent, PeerEvents, Runtime, Runtim
 
 use crate::args::DialArgs;
 use crate::exit::CliError;
-use crate::text::{Escaped, status};
+use crate::text::{Escaped, print_topic_hint, status};
 
 /// How long finished transfers may take to reach the peer's transport before the process exits.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,6 +23,16 @@ pub(crate) fn runtime() -> Result<Runtime, CliError> {
 /// Like [`runtime`], with a custom configuration.
 pub(crate) fn runtime_with(config: RuntimeConfig) -> Result<Runtime, CliError> {
     Runtime::new(config).map_err(|error| CliError::usage(format!("cannot start: {error}")))
+}
+
+/// Validates the values of `--filter`, and prints a hint for those in MQTT's spelling.
+pub(crate) fn check_filters(filters: &[String], dial: &DialArgs) -> Result<(), CliError> {
+    for filter in filters {
+        print_topic_hint("--filter", filter, dial);
+        weida::filter::validate(filter)
+            .map_err(|error| CliError::usage(format!("--filter: {error}")))?;
+    }
+    Ok(())
 }
 
 /// Awaits `connect`, subject to `--connect-timeout`.
@@ -117,9 +127,25 @@ pub(crate) fn tls_config(dial: &DialArgs) -> Result<ClientTls, CliError> {
     };
     let tls = ClientTls::new(trust);
     Ok(match &dial.identity {
-        Some(path) => tls.with_identity(load_or_create(path)?),
+        Some(path) => tls.with_identity(client_identity(path)?),
         None => tls,
     })
+}
+
+/// Loads the value of `--identity` or `WEIDA_IDENTITY`, which is a path or the key itself.
+fn client_identity(value: &Path) -> Result<Identity, CliError> {
+    let bytes = value.as_os_str().as_encoded_bytes();
+    // A key must never be taken for a path, which error messages repeat.
+    if !String::from_utf8_lossy(bytes).contains("-----BEGIN") {
+        return load_or_create(value);
+    }
+    let identity = Identity::from_pem(bytes, bytes);
+    match identity.fingerprint() {
+        Ok(_) => Ok(identity),
+        Err(_) => Err(CliError::usage(
+            "WEIDA_IDENTITY must hold a path, or a whole file from `weida keygen` with its line breaks",
+        )),
+    }
 }
 
 /// Loads a key and its certificate, or creates them in a file that only the owner can read.

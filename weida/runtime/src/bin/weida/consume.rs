@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use futures_util::stream::select_all;
 use tokio::time::timeout;
 use weida::{ConsumerOptions, Error, Message, QueueConsumer};
 
@@ -11,8 +14,8 @@ use crate::client;
 use crate::exit::CliError;
 use crate::framing;
 use crate::signal::shutdown_signal;
-use crate::sub::json_line;
-use crate::text::{Escaped, print_topic_hint, status};
+use crate::sub::{json_line, topic_line};
+use crate::text::{Escaped, status};
 
 /// Time without a first message after which a hint is printed.
 const HINT_DELAY: Duration = Duration::from_secs(3);
@@ -24,12 +27,13 @@ const ON_LOSS: &str = "reconnecting; unacknowledged messages will be delivered a
 
 /// Runs the command.
 pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), CliError> {
-    if let Err(error) = weida::filter::validate(&args.filter) {
-        return Err(CliError::usage(format!("--filter: {error}")));
+    client::check_filters(&args.filters, &args.dial)?;
+    if args.name.is_some() && args.filters.len() > 1 {
+        return Err(CliError::usage(
+            "a durable subscription has one filter; use a wildcard, or one --name for each --filter",
+        ));
     }
-    print_topic_hint("--filter", &args.filter, &args.dial);
     let mut options = ConsumerOptions::default();
-    options.filter = args.filter.clone();
     options.durable_name = args.name.clone();
     options.instance = args.instance.clone();
     options.max_message_bytes = args.max_bytes;
@@ -37,11 +41,19 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), CliError> {
         options.prefetch = options.prefetch.min(count);
     }
     let runtime = client::runtime()?;
-    let consumer = runtime.queue_consumer(client::tls_config(&args.dial)?, options);
-    let mut events = consumer.events();
-    client::dial(&args.dial, &args.url, consumer.connect(&args.url)).await?;
+    let tls = client::tls_config(&args.dial)?;
+    // A consumer has one filter.
+    let mut consumers =
+        Vec::from_iter(args.filters.iter().map(|filter| {
+            runtime.queue_consumer(tls.clone(), options.clone().with_filter(filter))
+        }));
+    // All of them connect to the same server, so the events of one are enough.
+    let mut events = consumers[0].events();
+    for consumer in &consumers {
+        client::dial(&args.dial, &args.url, consumer.connect(&args.url)).await?;
+    }
     if args.delete {
-        let deleted = consumer.delete_subscription().await;
+        let deleted = consumers.remove(0).delete_subscription().await;
         client::finish(runtime).await;
         return deleted.map_err(|error| CliError::weida(&args.url, &error));
     }
@@ -52,22 +64,25 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), CliError> {
         biased;
         () = shutdown_signal() => Ok(()),
         error = client::watch_connection(&mut events, &args.url, ON_LOSS) => Err(error),
-        result = consume(args, &consumer) => result,
+        result = consume(args, &consumers) => result,
     };
-    let _: Result<(), _> = timeout(CLOSE_TIMEOUT, consumer.close()).await;
+    let closed = join_all(consumers.into_iter().map(QueueConsumer::close));
+    let _: Result<_, _> = timeout(CLOSE_TIMEOUT, closed).await;
     client::finish(runtime).await;
     result
 }
 
-async fn consume(args: &ConsumeArgs, consumer: &QueueConsumer) -> Result<(), CliError> {
+async fn consume(args: &ConsumeArgs, consumers: &[QueueConsumer]) -> Result<(), CliError> {
+    let mut messages = select_all(consumers.iter().map(QueueConsumer::messages));
     let mut out = tokio::io::stdout();
     let mut needs_hint = !args.dial.json && args.name.is_none();
     let mut printed = 0;
     while args.count.is_none_or(|count| printed < count) {
+        let next = async { messages.next().await.unwrap_or(Err(Error::NotConnected)) };
         let received = if std::mem::take(&mut needs_hint) {
-            timeout(HINT_DELAY, consumer.recv()).await
+            timeout(HINT_DELAY, next).await
         } else {
-            Ok(consumer.recv().await)
+            Ok(next.await)
         };
         match received {
             Ok(Ok(message)) => {
@@ -103,7 +118,12 @@ async fn print(
     if let missed @ 1.. = message.meta().missed() {
         status!("missed {missed} messages; see the gateway's dead letters");
     }
-    if let Some(topic) = message.meta().topic.as_deref() {
+    if args.with_topic {
+        let line = topic_line(message.topic().unwrap_or_default(), message.payload());
+        framing::write(Framing::Raw, &mut &line[..], out, usize::MAX).await?;
+        return Ok(());
+    }
+    if let Some(topic) = message.topic() {
         status!("{}", Escaped(topic));
     }
     framing::write(args.framing, &mut message.payload(), out, args.max_bytes).await?;

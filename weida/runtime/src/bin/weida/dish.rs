@@ -11,7 +11,7 @@ use crate::client;
 use crate::exit::CliError;
 use crate::framing::{self, PrintOutcome};
 use crate::signal::shutdown_signal;
-use crate::text::{Escaped, print_topic_hint, status};
+use crate::text::{Escaped, status};
 
 /// Message printed when the connection is lost.
 const ON_LOSS: &str = "reconnecting; messages sent in the meantime will be missed";
@@ -30,9 +30,10 @@ pub(crate) async fn run(args: &DishArgs) -> Result<(), CliError> {
         max_layer: args.max_layer,
     };
     // Join before connecting, so that the subscription is sent on the first connection.
-    print_topic_hint("--filter", &args.filter, &args.dial);
-    let joined = dish.join(&args.filter, options).await;
-    joined.map_err(|error| CliError::usage(format!("--filter: {error}")))?;
+    client::check_filters(&args.filters, &args.dial)?;
+    for filter in &args.filters {
+        dish.join(filter, options).await.map_err(failed)?;
+    }
     client::dial(&args.dial, &args.url, dish.connect(&args.url)).await?;
     let mut out = tokio::io::stdout();
     let mut printed = 0u64;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::path::Path;
+use std::time::Duration;
 
 use weida::{Error, GiveUp};
 use weida_core::MAX_PATH_BYTES;
@@ -78,6 +79,18 @@ impl CliError {
         Self {
             code: 7,
             message: format!("{}: no response within {seconds} s{hint}", Escaped(url)),
+        }
+    }
+
+    /// Creates an error for a request that has timed out.
+    pub(crate) fn no_reply(url: &str, timeout: Duration) -> Self {
+        Self {
+            code: 5,
+            message: format!(
+                "{}: no complete reply within {} s; the request may still be processed",
+                Escaped(url),
+                timeout.as_secs_f64()
+            ),
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weida::{CursorLevel, Cursors, TransferMeta};
 
-use crate::args::{AckLevel, SendArgs};
+use crate::args::{AckLevel, DialArgs, MessageArgs, SendArgs};
 use crate::body::PayloadSource;
 use crate::client;
 use crate::exit::CliError;
@@ -13,20 +13,13 @@ use crate::text::{print_topic_hint, status};
 
 /// Runs the command.
 pub(crate) async fn run(args: &SendArgs) -> Result<(), CliError> {
-    if let Some(topic) = &args.topic {
-        print_topic_hint("--topic", topic, &args.dial);
-    }
-    let source = PayloadSource::open(args.file.as_deref()).await?;
+    let source = PayloadSource::new(args.content.message.as_deref(), args.file.as_deref()).await?;
+    let meta = transfer_meta(&args.content, &args.dial, source.len())?;
     let runtime = client::runtime()?;
     let pusher = runtime.pusher(client::tls_config(&args.dial)?);
     client::dial(&args.dial, &args.url, pusher.connect(&args.url)).await?;
 
-    let meta = transfer_meta(
-        args.topic.as_deref(),
-        args.content_type.as_deref(),
-        source.len(),
-    )
-    .with_report(args.wait.map(CursorLevel::from));
+    let meta = meta.with_report(args.wait.map(CursorLevel::from));
     let mut transfer = pusher
         .open(meta)
         .await
@@ -92,19 +85,23 @@ async fn wait_for_level(
 
 /// Builds the transfer metadata from the options.
 pub(crate) fn transfer_meta(
-    topic: Option<&str>,
-    content_type: Option<&str>,
+    args: &MessageArgs,
+    dial: &DialArgs,
     len: Option<u64>,
-) -> TransferMeta {
-    let mut meta = TransferMeta::default();
-    if let Some(topic) = topic {
-        meta = meta.with_topic(topic);
+) -> Result<TransferMeta, CliError> {
+    if let Some(topic) = &args.topic {
+        print_topic_hint("--topic", topic, dial);
     }
-    if let Some(content_type) = content_type {
-        meta = meta.with_content_type(content_type);
+    let meta = TransferMeta {
+        topic: args.topic.clone(),
+        content_type: args.content_type.clone(),
+        content_len: len,
+        ..TransferMeta::default()
+    };
+    if args.headers.is_empty() {
+        return Ok(meta);
     }
-    if let Some(len) = len {
-        meta = meta.with_content_len(len);
-    }
-    meta
+    let headers = args.headers.iter().map(|(name, value)| (&**name, &**value));
+    meta.with_headers(headers)
+        .map_err(|_| CliError::usage("--header: a message has at most 32 headers"))
 }

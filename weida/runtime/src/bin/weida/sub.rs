@@ -13,7 +13,7 @@ use crate::client;
 use crate::exit::{CliError, transfer_error};
 use crate::framing::{self, PrintOutcome};
 use crate::signal::shutdown_signal;
-use crate::text::{Escaped, print_topic_hint, status};
+use crate::text::{Escaped, status};
 
 /// Time without a first message after which a hint is printed.
 const HINT_DELAY: Duration = Duration::from_secs(3);
@@ -27,18 +27,12 @@ pub(crate) async fn run(args: &SubArgs) -> Result<(), CliError> {
     let subscriber = runtime.subscriber(client::tls_config(&args.dial)?);
     let failed = |error| CliError::weida(&args.url, &error);
     let mut events = subscriber.events();
-    print_topic_hint("--filter", &args.filter, &args.dial);
-    // Subscribe before connecting, so that the filter is sent as soon as the connection is
+    client::check_filters(&args.filters, &args.dial)?;
+    // Subscribe before connecting, so that the filters are sent as soon as the connection is
     // established.
-    let subscribed = subscriber.subscribe(&args.filter).await;
-    // With no connection and no other subscription, only an invalid filter can fail.
-    subscribed.map_err(|error| {
-        let reason = match &error {
-            weida::Error::Protocol(reason) => reason.clone(),
-            other => other.to_string(),
-        };
-        CliError::usage(format!("--filter: {reason}"))
-    })?;
+    for filter in &args.filters {
+        subscriber.subscribe(filter).await.map_err(failed)?;
+    }
     client::dial(&args.dial, &args.url, subscriber.connect(&args.url)).await?;
     let mut hint_at = None;
     if !args.dial.json {
@@ -130,16 +124,18 @@ async fn print(
             Err(CliError::stdout(error))
         }
     };
-    if args.dial.json {
+    if args.dial.json || args.with_topic {
         let payload = match read_bounded(&mut transfer, args.max_bytes).await {
             Ok(Some(payload)) => payload,
             Ok(None) => return Ok(report_too_long(&topic, args.max_bytes)),
             Err(error) => return lost(error),
         };
-        let line = json_line(transfer.meta(), payload);
-        out.write_all(line.as_bytes())
-            .await
-            .map_err(CliError::stdout)?;
+        let line = if args.with_topic {
+            topic_line(&topic, &payload)
+        } else {
+            json_line(transfer.meta(), payload).into_bytes()
+        };
+        out.write_all(&line).await.map_err(CliError::stdout)?;
         out.flush().await.map_err(CliError::stdout)?;
         return Ok(true);
     }
@@ -149,6 +145,11 @@ async fn print(
         Ok(PrintOutcome::TooLong) => Ok(report_too_long(&topic, args.max_bytes)),
         Err(error) => lost(error),
     }
+}
+
+/// Formats a message for `--with-topic`, with a final newline.
+pub(crate) fn topic_line(topic: &str, payload: &[u8]) -> Vec<u8> {
+    [format!("{} ", Escaped(topic)).as_bytes(), payload, b"\n"].concat()
 }
 
 /// Formats a message for `--json`, with a final newline.
@@ -177,6 +178,9 @@ fn add_origin(line: &mut serde_json::Value, meta: &IncomingMeta) {
     };
     if meta.original_topic() != meta.topic.as_deref() {
         line["original_topic"] = meta.original_topic().into();
+    }
+    if let Some(time) = meta.received_at() {
+        line["received_at"] = humantime::format_rfc3339_millis(time).to_string().into();
     }
     if meta.headers().next().is_some() {
         let pairs = meta.headers().map(|(name, value)| vec![name, value]);

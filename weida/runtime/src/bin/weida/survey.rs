@@ -17,7 +17,7 @@ const MAX_REQUEST_BYTES: usize = 64 * 1024 * 1024;
 
 /// Runs the command.
 pub(crate) async fn run(args: &SurveyArgs) -> Result<(), CliError> {
-    let request = PayloadSource::open(args.file.as_deref())
+    let request = PayloadSource::new(args.message.as_deref(), args.file.as_deref())
         .await?
         .read_all(MAX_REQUEST_BYTES)
         .await?;
