@@ -4,11 +4,8 @@
 //! [`Envelope`] and pushes it into a [`SourceHandle`]. The sink's adapter receives it from a
 //! [`SinkHandle`] and reports an [`Outcome`]. The [`engine`] in between orders, retries, spools and
 //! dead-letters messages, and notifies the source when a message can be acknowledged.
-//! `docs/guides/delivery.md` specifies its behaviour.
 //!
 //! This crate contains no protocol code and opens no sockets.
-//!
-//! `docs/reference/glossary.md` in the repository defines the project's terms.
 //!
 //! | Module | Contents |
 //! | --- | --- |

@@ -1,8 +1,7 @@
 //! The gateway's ZeroMQ adapter, which connects ZeroMQ sockets to routes.
 //!
 //! [`adapters`] returns the adapters for the gateway's registry, and [`config`] defines their
-//! configuration keys. Each listener or broker is one [`ZmqSocket`]. See
-//! `docs/guides/protocols/zmq.md`.
+//! configuration keys. Each listener or broker is one [`ZmqSocket`].
 //!
 //! | Socket | ZeroMQ peers | weida pattern | Module in `routes` |
 //! | --- | --- | --- | --- |

@@ -205,8 +205,7 @@ pub struct Keepalive {
     pub count: Option<u32>,
 }
 
-/// The options of a socket. Most correspond to a libzmq option; see
-/// `docs/reference/zmq-options.md`.
+/// The options of a socket. Most correspond to a libzmq option of a similar name.
 ///
 /// Each field has a builder method of the same name. Options are validated when you create the
 /// socket.

@@ -1,8 +1,9 @@
 //! Endpoint addresses: transport, location, endpoint path and an optional pinned peer key.
 //!
 //! The scheme selects the transport; there is no fallback between transports. The endpoint path is
-//! opaque and compared byte for byte: it has no hierarchy, wildcards or query. See
-//! `docs/internals/wire-protocol.md#addresses`.
+//! opaque and compared byte for byte: it has no hierarchy, wildcards or query.
+
+// See `docs/internals/wire-protocol.md#addresses`.
 
 mod local;
 mod quic;

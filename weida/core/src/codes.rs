@@ -1,7 +1,9 @@
 //! QUIC application error codes for CONNECTION_CLOSE, RESET_STREAM and STOP_SENDING.
 //!
 //! The codes are plain integers so that the codec does not depend on transport types. The next
-//! unassigned code is 11. See `docs/internals/wire-protocol.md#error-codes`.
+//! unassigned code is 11.
+
+// See `docs/internals/wire-protocol.md#error-codes`.
 
 /// Graceful close that did not originate in the weida protocol layer.
 pub const NO_ERROR: u64 = 0;

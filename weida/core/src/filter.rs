@@ -1,8 +1,9 @@
 //! Topic filters: literal segments, `*` for one segment, and a final `#` for all remaining ones.
 //!
 //! Matching splits the filter and the topic on `.` and makes a single pass without backtracking or
-//! allocation, so an untrusted filter cannot make it expensive. See
-//! `docs/internals/wire-protocol.md#topics-and-filters`.
+//! allocation, so an untrusted filter cannot make it expensive.
+
+// See `docs/internals/wire-protocol.md#topics-and-filters`.
 
 use std::{fmt, ops::Deref};
 

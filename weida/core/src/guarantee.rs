@@ -1,6 +1,6 @@
 //! Guarantee sets: the levels that a peer offers or requires, one per dimension.
-//!
-//! See `docs/internals/wire-protocol.md#guarantee-sets`.
+
+// See `docs/internals/wire-protocol.md#guarantee-sets`.
 
 mod levels;
 

@@ -1,4 +1,6 @@
-//! Cursor levels and report modes. See `docs/internals/wire-protocol.md#cursors`.
+//! Cursor levels and report modes.
+
+// See `docs/internals/wire-protocol.md#cursors`.
 
 use std::cmp::Ordering;
 

@@ -1,5 +1,6 @@
-//! Per-connection limits on the resources that a remote peer can consume. See
-//! `docs/guides/runtime/limits.md`.
+//! Per-connection limits on the resources that a remote peer can consume.
+
+// See `docs/guides/runtime/limits.md`.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Topics: strings of `.`-separated segments. See
-//! `docs/internals/wire-protocol.md#topics-and-filters`.
+//! Topics: strings of `.`-separated segments.
+
+// See `docs/internals/wire-protocol.md#topics-and-filters`.
 
 /// Maximum length of a topic, in bytes.
 ///

@@ -2,13 +2,15 @@
 //!
 //! Over QUIC, each datagram is prefixed with its flow ID. Local transports send datagrams as
 //! length-prefixed records on the FLOW stream instead. In the radio/dish pattern, the payload
-//! starts with a segment number. See `docs/internals/wire-protocol.md#flows-and-datagrams`.
+//! starts with a segment number.
 //!
 //! ```text
 //! DATAGRAM frame     varint flow    | payload
 //! local FLOW stream  varint length  | payload | varint length | payload ... FIN
 //! radio/dish payload varint segment | bytes
 //! ```
+
+// See `docs/internals/wire-protocol.md#flows-and-datagrams`.
 
 use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 

@@ -5,7 +5,7 @@ use weida_core::{Error, FilterError, GuaranteeError};
 /// A violation of the wire protocol by the peer.
 ///
 /// On a stream opened by the peer, the error closes the connection. On a reply stream, it fails
-/// only that request. See `docs/internals/wire-protocol.md#malformed-input`.
+/// only that request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {

@@ -8,8 +8,9 @@
 //! |<-------- preamble ---------->|<---- header ---->|
 //! ```
 //!
-//! The header size limit is enforced while decoding the preamble, before any allocation. See
-//! `docs/internals/wire-protocol.md#stream-framing`.
+//! The header size limit is enforced while decoding the preamble, before any allocation.
+
+// See `docs/internals/wire-protocol.md#stream-framing`.
 
 mod head;
 mod kind;

@@ -1,7 +1,9 @@
-//! Frame headers, one module per frame kind. See `docs/internals/wire-protocol.md#frame-headers`.
+//! Frame headers, one module per frame kind.
 //!
 //! Decoded strings borrow from the input. Encoders validate a header by the same rules as the
 //! decoders and then write its canonical form.
+
+// See `docs/internals/wire-protocol.md#frame-headers`.
 
 mod credit;
 mod cursor;

@@ -10,7 +10,9 @@
 //! ```
 //!
 //! Chunk boundaries carry no meaning. A stream that ends without FIN or RESET has failed, and its
-//! payload is incomplete. See `docs/internals/wire-protocol.md#local-transports`.
+//! payload is incomplete.
+
+// See `docs/internals/wire-protocol.md#local-transports`.
 
 use bytes::{Buf, Bytes};
 

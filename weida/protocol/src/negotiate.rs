@@ -1,6 +1,6 @@
 //! Connection negotiation. Each peer computes the result independently from the two HELLOs.
-//!
-//! See `docs/internals/wire-protocol.md#connection-setup`.
+
+// See `docs/internals/wire-protocol.md#connection-setup`.
 
 use weida_core::{Error, GuaranteeError, GuaranteeSet};
 
