@@ -13,7 +13,6 @@ mod cross_protocol;
 mod device_load;
 mod durable_links;
 mod endurance;
-mod examples;
 mod fidelity;
 mod first_steps;
 mod home_assistant;

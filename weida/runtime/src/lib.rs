@@ -322,6 +322,8 @@ mod chapters {
     struct Queues;
     #[doc = include_str!("../../../docs/guides/rust-receiver.md")]
     struct Receiver;
+    #[doc = include_str!("../../../docs/guides/rust-service.md")]
+    struct Service;
     #[doc = include_str!("../../../docs/guides/runtime/guarantees.md")]
     struct Guarantees;
     #[doc = include_str!("../../../docs/guides/runtime/failures.md")]

@@ -232,6 +232,73 @@ async fn worker_example_gets_the_job_that_a_killed_queue_has_stored() {
     runtime.close_now().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn service_example_serves_browsers_and_loses_nothing_in_a_deployment() {
+    let guide = include_str!("../../../../docs/guides/rust-service.md");
+    let tables = &guide[guide.find("[[listener]]\nname = \"weida\"").unwrap()..];
+    let tables = tables.split_once("```").unwrap().0.replace(":7443", ":0");
+    let gateway = Gateway::run(&base_config(&tables)).await;
+    let start = async || {
+        let service = Process::builder(bin("examples/service").unwrap())
+            .args([&gateway.weida, "127.0.0.1:0"])
+            .current_dir(gateway.path(""));
+        let service = service.spawn().await.unwrap();
+        let line = service.wait_for_line("listening", TIMEOUT).await.unwrap();
+        (service, line.rsplit(' ').next().unwrap().to_owned())
+    };
+    let read_until = async |browser: &mut TcpStream, text: &str| {
+        let mut seen = Vec::new();
+        while !seen.ends_with(text.as_bytes()) {
+            let byte = tokio::time::timeout(TIMEOUT, browser.read_u8()).await;
+            seen.push(byte.unwrap().unwrap());
+        }
+    };
+    let (device, mut events) = connect_device(&gateway, "cmd/#").await;
+    let publish = async |events: &mut EventLoop, topic: &str, payload: &'static str| {
+        device
+            .publish(topic, QoS::AtLeastOnce, false, payload)
+            .await
+            .unwrap();
+        while !matches!(next_event(events).await, Event::Incoming(Packet::PubAck(_))) {}
+    };
+
+    let (mut service, address) = start().await;
+    let mut browsers = Vec::new();
+    for _ in 0..2 {
+        let mut browser = TcpStream::connect(&address).await.unwrap();
+        let request = b"GET /readings HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        browser.write_all(request).await.unwrap();
+        read_until(&mut browser, "text/event-stream").await;
+        browsers.push(browser);
+    }
+    publish(&mut events, "plant/7/temp", "21.5").await;
+    for browser in &mut browsers {
+        read_until(browser, "data: 7 21.5").await;
+    }
+    assert!(service.stop(TIMEOUT).await.unwrap().success());
+    // The last chunk shows that the response has ended properly.
+    read_until(&mut browsers[0], "0\r\n\r\n").await;
+
+    publish(&mut events, "plant/8/temp", "30").await;
+    let (service, _) = start().await;
+    let command = next_publish(&mut events).await;
+    assert_eq!([command.topic, command.payload], ["cmd/8/fan", "on"]);
+    let request = command.properties.unwrap();
+    let properties = PublishProperties {
+        correlation_data: request.correlation_data,
+        ..PublishProperties::default()
+    };
+    let topic = request.response_topic.unwrap();
+    let replied = device.publish_with_properties(topic, QoS::AtLeastOnce, false, "ok", properties);
+    replied.await.unwrap();
+    while !matches!(
+        next_event(&mut events).await,
+        Event::Incoming(Packet::PubAck(_))
+    ) {}
+    let line = service.wait_for_line("device \"8\" replied \"ok\"", TIMEOUT);
+    assert!(line.await.is_some(), "{:?}", service.stdout());
+}
+
 #[test]
 fn programs_of_the_daily_tasks_have_at_most_20_lines_in_main() {
     for example in [

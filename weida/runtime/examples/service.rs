@@ -1,0 +1,161 @@
+//! A complete service beside a gateway. It reads temperatures durably, asks a device that is too
+//! warm to cool down, streams the readings to browsers, and ends cleanly on SIGTERM.
+//!
+//! `docs/guides/rust-service.md` has the gateway's configuration.
+//!
+//! ```text
+//! cargo run -p weida@0.2.0 --example service -- 'weida://sha256:...@127.0.0.1:7443' 127.0.0.1:8080
+//! curl http://127.0.0.1:8080/readings
+//! ```
+#![expect(clippy::print_stdout, reason = "the example prints what it does")]
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::response::sse::{Event, Sse};
+use axum::routing::get;
+use futures_util::{Stream, StreamExt as _, stream};
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::broadcast::{self, error::RecvError};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use weida::{
+    ClientTls, ConsumerOptions, Identity, Message, QueueConsumer, Requester, Runtime,
+    RuntimeConfig, TransferMeta, Trust,
+};
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+const MAX_DEGREES: f64 = 24.5;
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long HTTP clients may take to read the end of their streams.
+const HTTP_GRACE: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+struct Service {
+    commands: Requester,
+    events: broadcast::Sender<Event>,
+    stop: CancellationToken,
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let [_, gateway, bind] = &Vec::from_iter(std::env::args())[..] else {
+        return Err("usage: service GATEWAY_URL HTTP_ADDRESS".into());
+    };
+    let stop = stop_on_signal()?;
+    let runtime = Runtime::new(RuntimeConfig::default())?;
+    // The subscription belongs to this key, so the file must outlast a deployment.
+    let identity = Identity::load_or_create("service.pem")?;
+    let tls = ClientTls::new(Trust::by_address()).with_identity(identity);
+    let options = ConsumerOptions::default()
+        .with_durable_name("thermostat")
+        .with_filter("plant.*.temp");
+    let readings = runtime.queue_consumer(tls.clone(), options);
+    readings.connect(&format!("{gateway}/plant")).await?;
+    let commands = runtime.requester(tls);
+    commands.connect(&format!("{gateway}/devices")).await?;
+
+    let service = Service {
+        commands,
+        events: broadcast::Sender::new(256),
+        stop: stop.clone(),
+    };
+    let app = Router::new()
+        .route("/readings", get(stream_readings))
+        .with_state(service.clone());
+    let listener = TcpListener::bind(bind).await?;
+    println!("listening on {}", listener.local_addr()?);
+    let http = axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned());
+    let http = tokio::spawn(http.into_future());
+
+    let result = service.consume(&readings).await;
+    stop.cancel();
+    // This returns the prefetched readings to the gateway, and the shutdown delivers the last
+    // acknowledgements.
+    drop(readings);
+    let (_, ()) = tokio::join!(timeout(HTTP_GRACE, http), runtime.shutdown());
+    Ok(result?)
+}
+
+/// Returns a token that SIGTERM or Ctrl-C cancels.
+fn stop_on_signal() -> Result<CancellationToken> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let stop = CancellationToken::new();
+    let guard = stop.clone().drop_guard();
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+        drop(guard);
+    });
+    Ok(stop)
+}
+
+impl Service {
+    /// Handles readings until the service stops. A signal does not interrupt the current one.
+    async fn consume(&self, readings: &QueueConsumer) -> weida::Result<()> {
+        while let Some(reading) = self.stop.run_until_cancelled(readings.recv()).await {
+            self.handle(reading?).await;
+        }
+        Ok(())
+    }
+
+    async fn handle(&self, reading: Message) {
+        let Ok(degrees) = String::from_utf8_lossy(reading.payload()).parse::<f64>() else {
+            // No later attempt could succeed, so the gateway keeps it as a dead letter.
+            return drop(reading.reject());
+        };
+        let device = reading.topic().and_then(|topic| topic.split('.').nth(1));
+        let device = device.unwrap_or_default();
+        if degrees > MAX_DEGREES {
+            match self.cool(device).await {
+                Ok(reply) => println!("device {device:?} replied {reply:?}"),
+                Err(error) => {
+                    println!("device {device:?} did not reply: {error}");
+                    // The reading returns after a backoff. Others are handled meanwhile.
+                    return reading.requeue();
+                }
+            }
+        }
+        let event = Event::default().data(format!("{} {degrees}", device.escape_debug()));
+        // This fails only if no browser is connected.
+        drop(self.events.send(event));
+        reading.ack_pipelined();
+    }
+
+    /// Sends a command to a device, and returns its reply.
+    async fn cool(&self, device: &str) -> Result<String> {
+        let meta = TransferMeta::default().with_topic(format!("{device}.fan"));
+        let ask = async {
+            self.commands
+                .request_with(meta, "on")
+                .await?
+                .collect(1024)
+                .await
+        };
+        let reply = timeout(COMMAND_TIMEOUT, ask).await??;
+        Ok(String::from_utf8(reply)?)
+    }
+}
+
+/// Streams the readings to one HTTP client, until the service stops.
+async fn stream_readings(
+    State(service): State<Service>,
+) -> Sse<impl Stream<Item = std::result::Result<Event, Infallible>>> {
+    let events = stream::unfold(service.events.subscribe(), |mut events| async move {
+        loop {
+            match events.recv().await {
+                Ok(event) => return Some((Ok(event), events)),
+                // A slow client misses readings instead of delaying the service.
+                Err(RecvError::Lagged(_)) => {}
+                Err(RecvError::Closed) => return None,
+            }
+        }
+    });
+    Sse::new(events.take_until(service.stop.cancelled_owned()))
+}
