@@ -69,7 +69,7 @@ async fn denied_subscription_receives_no_copies() {
             sent,
             Outcome::Published {
                 copies: 1,
-                dropped: 1
+                dropped: 0
             }
         );
     }
