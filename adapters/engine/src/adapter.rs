@@ -45,7 +45,7 @@ use std::future::{Future, ready};
 
 pub use self::bind_retries::{BindRetries, BindRetry, MaybeBound};
 pub use self::caps::{
-    DeadLetterOverflow, Deletions, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, OwnPath,
+    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, OwnPath,
     PayloadEncoder, Place, Preview, ReadAhead, Rejections, SinkCaps, SinkPreview, SourceCaps,
     Subscriptions, Support, TextTemplate,
 };
@@ -74,6 +74,7 @@ pub use self::stats::{DeliveryReports, LoopKind, RouteStats, TopicSampler};
 #[cfg(feature = "cluster")]
 use crate::cluster::{LogSpec, ReplicatedLog};
 use crate::config::{Config, Diagnostics};
+pub use crate::message::envelope::Deletions;
 
 /// The result of [`Adapter::open_log`].
 #[cfg(feature = "cluster")]

@@ -148,16 +148,12 @@ impl RouteRules {
         self.check_and_change(envelope, now, steps)
     }
 
-    /// Applies `retain` behind a path, as the MQTT source of a direct route would.
+    /// Applies `retain` behind a path, as the source of a direct route would.
     fn apply_retain(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
-        const RETAINED: &str = "mqtt.retain";
-
         match self.route.retain {
             RetainPolicy::AsPublished => {}
-            RetainPolicy::Strip => {
-                envelope.headers.retain(|name, _| name != RETAINED);
-            }
-            RetainPolicy::NeverForward if envelope.headers.get(RETAINED).is_some() => {
+            RetainPolicy::Strip => envelope.clear_retained(),
+            RetainPolicy::NeverForward if envelope.is_retained() => {
                 return Err((Outcome::Filtered, "the message is retained".into()));
             }
             RetainPolicy::NeverForward => {}

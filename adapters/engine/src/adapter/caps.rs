@@ -15,6 +15,7 @@ use bytes::Bytes;
 use crate::access::auth::PrincipalKind;
 use crate::config::Bind;
 use crate::engine::Unroutable;
+use crate::message::envelope::Deletions;
 use crate::{Envelope, Level, LossDescription, NameRejected, ReservedNames, Route, TopicSyntax};
 
 /// Whether a source or sink has a capability.
@@ -146,22 +147,6 @@ pub enum DeadLetterOverflow {
     DropOldest,
     /// Remove the oldest dead letters of the topic that uses the most space.
     EvictLargestTopic,
-}
-
-/// What a [deletion](Envelope::is_deletion) means to a destination. A greater one gets more of them.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Deletions {
-    /// It means nothing, and the route filters it.
-    Filtered,
-    /// It is an empty message. The route filters it if an expression needs its payload.
-    #[default]
-    EmptyMessage,
-    /// The destination deletes a value, or passes the deletion on. So it gets a deletion even if
-    /// `transform` or `split` needs a payload.
-    Applied,
-    /// Like `Applied`, for a value whose name comes from the message's own topic or key. Such a value
-    /// could stay for ever, so the deletion also skips a `when` that needs a payload.
-    ByOwnName,
 }
 
 /// The capabilities and defaults of a route's source.

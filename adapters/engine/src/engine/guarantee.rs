@@ -3,7 +3,11 @@
 //! The engine, the sinks, paths and `check` read the result, and combine no flags of their own.
 //! `docs/internals/architecture.md` has the tables.
 
-use super::route::DeliveryClass;
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
 use super::settings::{RouteSettings, Unroutable};
 use crate::message::envelope::{SourceKind, SourceMode};
 
@@ -120,6 +124,22 @@ impl DeliveryPlan {
             Self::AtLeastOnce(_) => DeliveryClass::AtLeastOnce,
             Self::UntilSent(_) | Self::AtMostOnce => DeliveryClass::AtMostOnce,
         }
+    }
+}
+
+/// The delivery guarantee of a route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum DeliveryClass {
+    /// A message may be lost, but the gateway never resends it.
+    AtMostOnce,
+    /// An acknowledged message is delivered, possibly more than once.
+    AtLeastOnce,
+}
+
+impl fmt::Display for DeliveryClass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
     }
 }
 

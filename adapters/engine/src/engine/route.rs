@@ -12,6 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+pub use super::guarantee::DeliveryClass;
 use super::guarantee::{DeliveryPlan, Guarantee};
 use crate::message::envelope::Envelope;
 use crate::message::headers::Headers;
@@ -496,16 +497,6 @@ pub enum Pattern {
     Reply,
 }
 
-/// The delivery guarantee of a route.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum DeliveryClass {
-    /// A message may be lost, but the gateway never resends it.
-    AtMostOnce,
-    /// An acknowledged message is delivered, possibly more than once.
-    AtLeastOnce,
-}
-
 /// The level at which the source of a message is acknowledged.
 ///
 /// The first five variants correspond to [`Level`]. `Reply` implies only `Receipt`, so this type is
@@ -583,12 +574,6 @@ impl fmt::Display for LossDescription {
 }
 
 impl fmt::Display for Pattern {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
-}
-
-impl fmt::Display for DeliveryClass {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }

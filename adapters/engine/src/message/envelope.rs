@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use weida_core::PeerIdentity;
 
 pub use self::claims::{Claims, ClaimsRow};
+pub use self::deletion::Deletions;
 pub use self::original::{Original, OriginalParts};
 pub use self::sample::Sample;
 pub use self::session_row::SessionRow;

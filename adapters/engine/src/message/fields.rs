@@ -263,6 +263,9 @@ impl Headers {
     }
 }
 
+/// The header of a retained message.
+const RETAINED: &str = "mqtt.retain";
+
 impl Envelope {
     /// Returns whether the message deletes the value of its topic or key.
     #[must_use]
@@ -271,11 +274,22 @@ impl Envelope {
             // Weida peers and older stores have only the protocol's own header.
             let is_origin = matches!(
                 (header.name, header.text),
-                ("mqtt.retain", "1") | ("nats.kv-op", "DEL" | "PURGE")
+                (RETAINED, "1") | ("nats.kv-op", "DEL" | "PURGE")
             );
             is_origin || header.field == Some(Field::Deletion)
         };
         self.payload.is_empty() && self.headers.outgoing().any(marks_deletion)
+    }
+
+    /// Returns whether the message was published as a retained message of MQTT.
+    #[must_use]
+    pub fn is_retained(&self) -> bool {
+        self.headers.get(RETAINED).is_some()
+    }
+
+    /// Makes the message one that is not [retained](Self::is_retained).
+    pub fn clear_retained(&mut self) {
+        self.headers.retain(|name, _| name != RETAINED);
     }
 
     /// Marks an empty message as a deletion.
