@@ -455,7 +455,12 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         loop {
             match self.connection.receive(&mut self.input.bytes, now) {
                 Ok(Some(event)) => self.on_event(event, now),
-                Ok(None) => return,
+                Ok(None) => {
+                    if let Some(cause) = self.connection.take_failed_handshake() {
+                        self.record_rejection(cause);
+                    }
+                    return;
+                }
                 Err(violation) => {
                     info!(%violation, from = %self.peer_addr, "client violated the AMQP protocol");
                     self.record_rejection(RefusedCause::Malformed);

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
+use weida_engine::metrics::RefusedCause;
 
 use self::dial::ClientState;
 use super::limits::ConnectionLimits;
@@ -135,6 +136,8 @@ pub struct Connection {
     peer_idle: Option<Duration>,
     last_read: Instant,
     last_write: Instant,
+    /// Why the handshake ended before a login could be checked.
+    failed_handshake: Option<RefusedCause>,
     /// The client-side state, if we opened the connection.
     client: Option<Box<ClientState>>,
 }
@@ -146,6 +149,7 @@ impl Connection {
         Self {
             limits,
             phase: Phase::AwaitingHeader,
+            failed_handshake: None,
             out: BytesMut::new(),
             events: VecDeque::new(),
             sessions: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! The server side of protocol header exchange and SASL. [AMQP10 2.2] [AMQP10 5.3]
 
 use bytes::BytesMut;
+use weida_engine::metrics::RefusedCause;
 
 use super::{Connection, Event, Phase};
 use crate::amqp10::codec::{Frame, ProtocolHeader, SaslCode, SaslFrame};
@@ -15,6 +16,11 @@ impl Connection {
                 _ => Phase::Closed,
             };
         }
+    }
+
+    /// Returns once why the handshake ended before a login could be checked.
+    pub(crate) const fn take_failed_handshake(&mut self) -> Option<RefusedCause> {
+        self.failed_handshake.take()
     }
 
     pub(super) fn read_header(&mut self, input: &mut BytesMut) -> bool {
@@ -33,7 +39,11 @@ impl Connection {
                 self.out.extend_from_slice(ProtocolHeader::Amqp.as_bytes());
                 self.phase = Phase::AwaitingOpen;
             }
-            _ => {
+            header => {
+                self.failed_handshake = Some(match header {
+                    Ok(_) => RefusedCause::NotAuthenticated,
+                    Err(_) => RefusedCause::Malformed,
+                });
                 // Respond to an unsupported header with a supported one. [AMQP10 2.2]
                 let supported = if expects_sasl {
                     ProtocolHeader::Sasl
@@ -68,6 +78,10 @@ impl Connection {
     }
 
     pub(super) fn fail_login(&mut self, code: SaslCode) -> bool {
+        self.failed_handshake = Some(match code {
+            SaslCode::Auth => RefusedCause::NotAuthenticated,
+            _ => RefusedCause::Malformed,
+        });
         SaslFrame::Outcome(code).encode(&mut self.out);
         self.phase = Phase::Closed;
         false
