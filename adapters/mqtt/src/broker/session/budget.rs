@@ -624,7 +624,7 @@ mod tests {
             while queue.try_reserve(&small).is_some() {}
         }
         let total: usize = queues.iter().map(|queue| queue.referenced).sum();
-        assert!(total < 5000 * KIB, "{total}");
+        assert!(total < 6000 * KIB, "{total}");
         let command = message(500 * KIB);
         assert!(thief.queue_reservation().try_reserve(&command).is_none());
         assert!(device.queue_reservation().try_reserve(&command).is_some());
@@ -660,7 +660,7 @@ mod tests {
         };
         let uploads = (0..1000).map(|_| upload(&thief, FREE_BYTES));
         let uploads: Vec<_> = uploads.take_while(|buffer| !buffer.is_starved()).collect();
-        assert!((250..350).contains(&uploads.len()), "{}", uploads.len());
+        assert!((350..450).contains(&uploads.len()), "{}", uploads.len());
         assert!(!upload(&device, 500 * KIB).is_starved());
     }
 

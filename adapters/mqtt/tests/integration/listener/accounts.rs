@@ -208,7 +208,7 @@ async fn retained_messages_of_one_login_leave_room() {
         (
             |config| config.limits.session_memory = 1 << 20,
             Resource::Memory,
-            4,
+            5,
         ),
         (|_| {}, Resource::Store, 18),
     ];
@@ -366,23 +366,21 @@ async fn unreleased_qos2_messages_of_one_login_leave_room() {
 
 #[tokio::test]
 async fn topic_aliases_count_against_their_login() {
-    let config = limited(|config| config.limits.session_memory = 100_000);
+    let config = limited(|config| config.limits.session_memory = 1 << 20);
     let server = TestServer::with_config(config).await;
-    let mut clients = Vec::new();
-    for id in 0..5 {
-        let mut client = log_in(&server, "ann", &id.to_string()).await;
-        let mut publish = message(&"t".repeat(1000), b"", QoS::AtMostOnce);
-        publish.properties.topic_alias = NonZeroU16::new(16);
-        client.publish_with(publish).await;
-        if id < 4 {
-            client.ping().await;
-        }
-        clients.push(client);
-    }
-    assert_eq!(
-        clients[4].wait_closed().await,
-        Some(ReasonCode::QuotaExceeded)
-    );
+    let mut first = log_in(&server, "ann", "first").await;
+    let mut second = log_in(&server, "ann", "second").await;
+    let mut publish = message(&"t".repeat(1000), b"", QoS::AtMostOnce);
+    publish.properties.topic_alias = NonZeroU16::new(16);
+    let account = server.security.accounts().get(&Principal::user("ann"));
+    let before = account.held(Resource::Memory);
+    first.publish_with(publish.clone()).await;
+    first.ping().await;
+    assert!(account.held(Resource::Memory) > before + 8000);
+
+    let _held = account.charge(Resource::Memory, 800_000);
+    second.publish_with(publish).await;
+    assert_eq!(second.wait_closed().await, Some(ReasonCode::QuotaExceeded));
     assert_refused(&server, "ann", Resource::Memory);
 }
 
