@@ -131,9 +131,9 @@ impl ServerConnection {
         }
     }
 
-    /// Reads without responding until the client closes the connection.
+    /// Reads without responding until the client closes or resets the connection.
     pub(crate) async fn read_to_end(mut self) -> String {
-        while self.socket.read_buf(&mut self.read).await.unwrap() > 0 {}
+        while self.socket.read_buf(&mut self.read).await.unwrap_or(0) > 0 {}
         String::from_utf8_lossy(&self.read).into_owned()
     }
 
