@@ -20,7 +20,7 @@ pub(crate) struct PathView {
     readers: Vec<String>,
     /// The number of peers that subscribe to it or consume it.
     peers: usize,
-    /// A likely mistake of a peer or a durable subscription, such as a filter in MQTT's spelling.
+    /// A likely mistake of a peer or a durable subscription, such as a filter with `/` or `+`.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
 }

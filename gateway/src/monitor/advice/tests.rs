@@ -14,58 +14,16 @@ const SETTINGS: [&str; KEYS.len()] = [
     "max_message_bytes = '512KiB'",
 ];
 
-const TABLES: &str = "
-gateway.data_dir = 'data'
-broker = [
-  { name = 'mqtt', url = 'mqtt://localhost' },
-  { name = 'amqp', url = 'amqp://localhost' },
-  { name = 'nats', url = 'nats://localhost' },
-  { name = 'kafka', url = 'kafka://localhost' },
-  { name = 'http', url = 'http://localhost' },
-]
-listener = [
-  { name = 'devices', protocol = 'mqtt', bind = '127.0.0.1:1', auth = ['anonymous'] },
-  { name = 'peers', protocol = 'weida', bind = '127.0.0.1:2' },
-  { name = 'feed', protocol = 'zmq', pattern = 'pub', bind = 'tcp://127.0.0.1:3', auth = ['anonymous'] },
-]
-[[route]]
-name = 'writer'
-from = { broker = 'mqtt', topic = 'written' }
-to.weida = '/written'
-[[route]]
-name = 'reader'
-from.weida = '/read'
-to.broker = 'http'
-[[route]]
-name = 'filler'
-from = { broker = 'mqtt', topic = 'filler' }
-to.weida = '/read'
-[[route]]
-name = 'tested'
-";
+#[derive(serde::Deserialize)]
+struct Routes {
+    tables: String,
+    sources: Vec<String>,
+    sinks: Vec<String>,
+}
 
-const SOURCES: [&str; 8] = [
-    "listener = 'devices', topic = 'a'",
-    "broker = 'mqtt', topic = 'a', qos = 0",
-    "broker = 'amqp', queue = 'a'",
-    "broker = 'nats', subject = 'a'",
-    "broker = 'kafka', topic = 'a'",
-    "weida = '/written'",
-    "weida = '/pushed'",
-    "weida = '/asked', pattern = 'reply'",
-];
-
-const SINKS: [&str; 9] = [
-    "weida = '/published'",
-    "weida = '/read'",
-    "weida = '/queue', pattern = 'queue'",
-    "listener = 'feed'",
-    "broker = 'mqtt', topic = 'b', qos = 0",
-    "broker = 'amqp', queue = 'b'",
-    "broker = 'kafka', topic = 'b'",
-    "broker = 'http'",
-    "broker = 'http', reply = true",
-];
+fn routes() -> Routes {
+    toml::from_str(include_str!("../../../tests/data/advised_routes.toml")).unwrap()
+}
 
 const VARIANTS: [&str; 4] = [
     "",
@@ -89,12 +47,20 @@ fn check(text: &str) -> Result<(Config, usize), String> {
 
 #[test]
 fn check_accepts_every_key_that_a_route_is_advised_to_set() {
+    let Routes {
+        tables,
+        sources,
+        sinks,
+    } = routes();
     let mut tested = 0;
     let mut refused = Vec::new();
-    for (from, to) in SOURCES.iter().flat_map(|from| SINKS.map(|to| (from, to))) {
+    for (from, to) in sources
+        .iter()
+        .flat_map(|from| sinks.iter().map(move |to| (from, to)))
+    {
         for variant in VARIANTS {
             let keys = format!("from = {{ {from} }}\nto = {{ {to} }}\n{variant}\n");
-            let Ok((config, warnings)) = check(&format!("{TABLES}{keys}")) else {
+            let Ok((config, warnings)) = check(&format!("{tables}{keys}")) else {
                 continue;
             };
             tested += 1;
@@ -102,7 +68,7 @@ fn check_accepts_every_key_that_a_route_is_advised_to_set() {
             let advised = KEYS.iter().zip(SETTINGS);
             let advised = advised.filter(|(key, _)| (key.is_accepted)(route));
             let advised = Vec::from_iter(advised.map(|(_, setting)| setting)).join("\n");
-            match check(&format!("{TABLES}{keys}{advised}")) {
+            match check(&format!("{tables}{keys}{advised}")) {
                 Ok((_, after)) if after <= warnings => {}
                 Ok(_) => refused.push(format!("{keys}{advised}\nadds a warning")),
                 Err(errors) => refused.push(format!("{keys}{errors}")),
@@ -115,12 +81,13 @@ fn check_accepts_every_key_that_a_route_is_advised_to_set() {
 
 #[test]
 fn route_to_peers_is_not_advised_to_spill() {
+    let tables = routes().tables;
     let remedy = "Send less. To keep them, set `overflow = \"spill\"` on the route.";
     for (to, expected) in [
         ("weida = '/published'", "Send less."),
         ("broker = 'http'", remedy),
     ] {
-        let text = format!("{TABLES}from = {{ broker = 'nats', subject = 'a' }}\nto.{to}");
+        let text = format!("{tables}from = {{ broker = 'subjects', subject = 'a' }}\nto.{to}");
         let (config, _) = check(&text).unwrap();
         assert_eq!(for_route(remedy, config.routes.last().unwrap()), expected);
     }

@@ -20,7 +20,7 @@ use crate::monitor::alarms::has_elapsed;
 const RECENT: Duration = Duration::from_mins(10);
 /// How long a listener must keep refusing, and the shortest pause that ends a [`Streak`].
 const MINUTE: Duration = Duration::from_mins(1);
-/// The longest pause within a streak. MQTT libraries back off to two minutes.
+/// The longest pause within a streak. Client libraries back off to two minutes.
 const MAX_PAUSE: Duration = Duration::from_secs(150);
 /// The number of samples with a refusal that tell retries from two stray connections.
 const MIN_SAMPLES: u32 = 3;
