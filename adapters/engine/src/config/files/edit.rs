@@ -146,6 +146,7 @@ fn lock(file: &File) {
 pub fn lock_for_reading(file: &File) -> io::Result<()> {
     for _ in 0..LOCK_ATTEMPTS {
         match file.try_lock_shared() {
+            #[expect(clippy::disallowed_methods, reason = "reading the file blocks too")]
             Err(TryLockError::WouldBlock) => sleep(LOCK_INTERVAL),
             // Some file systems have no locks.
             Ok(()) | Err(TryLockError::Error(_)) => return Ok(()),

@@ -165,15 +165,15 @@ impl RouteCore {
                 rows.retain(|row| !self.spool.has_passed(row.seq));
             }
             Selection::Skipped(seqs) => {
-                seqs.retain(|(seq, _)| last.is_none_or(|last| *seq <= last))
+                seqs.retain(|(seq, _)| last.is_none_or(|last| *seq <= last));
             }
         }
         let is_unread = matches!(selection, Selection::Unread(_));
         let is_removed = |envelope: &Envelope| {
-            !self.settings.guarantee(envelope).is_kept()
-                && !(is_unread
-                    && self.settings.spool.takes_late()
-                    && self.keys.is_skipped(key_of(envelope, &self.settings)))
+            let is_read_later = is_unread
+                && self.settings.spool.takes_late()
+                && self.keys.is_skipped(key_of(envelope, &self.settings));
+            !is_read_later && !self.settings.guarantee(envelope).is_kept()
         };
         let removed = rows
             .iter()
