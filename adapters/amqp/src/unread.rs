@@ -7,7 +7,6 @@
 pub(crate) fn left_at_broker(bytes: usize) -> String {
     format!(
         "a message of {bytes} bytes does not fit into memory, and stays at the broker without an \
-         acknowledgement; remove it there, raise the memory limit, or reject it with \
-         `dead_letter.to = \"broker\"`"
+         acknowledgement; remove it there, or raise the memory limit"
     )
 }

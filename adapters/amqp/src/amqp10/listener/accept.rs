@@ -12,7 +12,9 @@ use tracing::{Instrument, Span, debug, field, info, info_span};
 use weida_engine::access::auth::{LimitReached, Permit};
 use weida_engine::metrics::RefusedCause;
 use weida_net::ServerTls;
-use weida_net::accept::{AcceptLimits, AcceptLoop, admit, tls_rejection, wait_for_turn};
+use weida_net::accept::{
+    AcceptLimits, AcceptLoop, ProxyError, admit, tls_rejection, wait_for_turn,
+};
 
 use super::connection::Driver;
 use super::shared::ListenerShared;
@@ -74,6 +76,9 @@ async fn run_connection(
         Ok(client) => client,
         Err(error) => {
             debug!(%peer, %error, "connection of a load balancer failed");
+            if matches!(error, ProxyError::Malformed) {
+                shared.reject_connection(peer, RefusedCause::Malformed);
+            }
             shared.metrics.closed(CloseReason::Handshake).inc();
             return;
         }
