@@ -499,6 +499,8 @@ fn check_groups(spec: &Spec, out: &mut Diagnostics) {
         for (index, principal) in rule.principals.iter().enumerate() {
             if let Some(group) = principal.parts().0.strip_prefix("group:")
                 && !groups.iter().any(|group| principal.matches(group))
+                // A new hub has its rule for the sites before it has invited the first.
+                && (group != "sites" || !spec.settings.peers.is_empty())
             {
                 report!(out, warning "W010" at rule.section.item("principals", index),
                     "no peer is in the group `{group}`";
