@@ -404,7 +404,7 @@ impl<D: Dial> BrokerConnection<D> {
         };
         let has_login = url.tls || broker.common.username.is_some();
         let login = if has_login {
-            " (add your login and TLS options)"
+            " # add your login and TLS options"
         } else {
             ""
         };
