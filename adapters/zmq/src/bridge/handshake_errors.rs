@@ -27,8 +27,8 @@ impl Mistake {
             Some(Self::Mechanism)
         } else if event.value == ProtocolCode::CRYPTOGRAPHIC.value() {
             Some(Self::ServerKey)
-        // The last two share their codes with other violations.
         } else if event.detail.starts_with("incompatible socket type") {
+            // This and the next share their codes with other violations.
             Some(Self::SocketType)
         } else if event.detail == Violation::NotZmtp.to_string() {
             Some(Self::OtherProtocol)

@@ -251,7 +251,7 @@ impl RefusalHistory {
             if let Some(streak) = &mut self.streak {
                 streak.extend(now);
             }
-            let streak = self.streak.get_or_insert(Streak::new(now));
+            let streak = self.streak.get_or_insert_with(|| Streak::new(now));
             streak.retry_by = streak.retry_by.max(now + retry_within);
         }
     }
