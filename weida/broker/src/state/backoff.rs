@@ -1,9 +1,10 @@
 //! Holds each requeued message back for its own backoff.
 //!
-//! Until a later message has been processed, the failure may be an outage of the consumers. The
-//! message then keeps its place, and only probes pass it. Once it is *overtaken*, the others flow
-//! past it, and it is delivered again when its backoff has ended.
+//! At first the failure may be an outage of the consumers, so the message also holds back the later
+//! ones of its topic. It is *overtaken* when one of those has been processed, or when it has failed
+//! again after a later message of any topic was. Its topic then flows past it.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -15,6 +16,8 @@ use crate::codec::Codec;
 
 /// The longest backoff of a message or a consumer, whatever the limits say.
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// The most messages that are held back by their topics and passed in one search.
+const MAX_PASSED: usize = 1024;
 
 impl Group {
     /// Returns the end of the backoff of a message that was requeued and not delivered since.
@@ -30,8 +33,24 @@ impl Group {
         self.retry_at(seq).is_some_and(|at| at > self.retry_clock)
     }
 
-    pub(super) const fn is_overtaken(&self, seq: u64) -> bool {
-        seq < self.processed_end
+    pub(super) fn is_overtaken(&self, seq: u64) -> bool {
+        let requeues = self
+            .failures
+            .get(&seq)
+            .and_then(|failures| failures.requeues);
+        requeues.is_some_and(|requeues| requeues.is_overtaken)
+    }
+
+    /// Marks a requeued message as overtaken if the last processed one is a later one of its topic.
+    fn check_overtaken(&mut self, seq: u64, topic: &str) {
+        if let Some((last, last_topic)) = &self.last_processed
+            && *last > seq
+            && **last_topic == *topic
+            && let Some(failures) = self.failures.get_mut(&seq)
+            && let Some(requeues) = &mut failures.requeues
+        {
+            requeues.is_overtaken = true;
+        }
     }
 
     /// Removes a message from `retries`, and returns whether it was there.
@@ -49,13 +68,15 @@ impl Group {
         filter: &str,
         from: &mut u64,
     ) -> Option<u64> {
-        if self.has_just_retried {
-            let in_order = self.next_in_order(log, filter, from);
-            in_order.or_else(|| self.next_retry(log, filter))
-        } else {
-            let retry = self.next_retry(log, filter);
-            retry.or_else(|| self.next_in_order(log, filter, from))
+        if self.retries.is_empty() {
+            return self.peek(log, filter, from);
         }
+        // This comes first, because it finds the messages that have been overtaken.
+        let in_order = self.next_in_order(log, filter, from);
+        if self.has_just_retried && in_order.is_some() {
+            return in_order;
+        }
+        self.next_retry(log, filter).or(in_order)
     }
 
     /// Returns the overtaken message whose backoff has ended first.
@@ -72,13 +93,30 @@ impl Group {
         filter: &str,
         from: &mut u64,
     ) -> Option<u64> {
-        loop {
-            let seq = self.peek(log, filter, from)?;
-            if !self.is_overtaken(seq) || self.retry_at(seq).is_none() {
-                return (!self.is_backing_off(seq)).then_some(seq);
+        let mut held_topics = HashSet::new();
+        let mut passed = 0;
+        let mut position = *from;
+        while passed < MAX_PASSED {
+            let next = self.peek(log, filter, &mut position);
+            if passed == 0 {
+                *from = position;
             }
-            *from = seq + 1;
+            let seq = next?;
+            position = seq + 1;
+            let topic = log.row(seq).map_or("", |row| &row.topic);
+            if self.retry_at(seq).is_some() {
+                self.check_overtaken(seq, topic);
+                if self.is_overtaken(seq) {
+                    continue;
+                }
+            }
+            if !self.is_backing_off(seq) && !held_topics.contains(topic) {
+                return Some(seq);
+            }
+            held_topics.insert(topic);
+            passed += 1;
         }
+        None
     }
 }
 
@@ -88,10 +126,7 @@ impl<C: Codec> QueueState<C> {
     pub(crate) fn is_known_to_fail(&self, key: ConsumerKey, seq: u64) -> bool {
         let consumer = self.consumers.get(&key);
         let group = consumer.and_then(|consumer| self.groups.get(&consumer.attachment.group));
-        group.is_some_and(|group| {
-            let failures = group.failures.get(&seq);
-            group.is_overtaken(seq) && failures.is_some_and(|failures| failures.requeues.is_some())
-        })
+        group.is_some_and(|group| group.is_overtaken(seq))
     }
 
     /// Delivers the messages whose backoff has ended. Returns when the next one ends.

@@ -323,6 +323,10 @@ impl<C: Codec> QueueState<C> {
                 if verdict == Verdict::Done {
                     group.successes += 1;
                     group.processed_end = group.processed_end.max(seq + 1);
+                    if !group.failures.is_empty() {
+                        let row = self.log.row(seq);
+                        group.last_processed = row.map(|row| (seq, Arc::clone(&row.topic)));
+                    }
                     self.unfinished_probing.remove(&id);
                     consumer.probing = Probing::default();
                 }

@@ -76,11 +76,13 @@ impl Group {
             failing_for: Duration::ZERO,
             backoff: Duration::ZERO,
             retry_at: now,
+            is_overtaken: false,
         });
         if std::mem::replace(&mut requeues.successes, successes) != successes {
             requeues.attempts = requeues.attempts.saturating_add(1);
             requeues.failing_for += (now - requeues.attempted_at).min(MAX_ATTEMPT_INTERVAL);
             requeues.attempted_at = now;
+            requeues.is_overtaken |= seq < self.processed_end;
             let is_lowered = limits.max_attempts < QueueLimits::DEFAULT_MAX_ATTEMPTS;
             if requeues.attempts >= limits.max_attempts
                 && (is_lowered || requeues.failing_for >= MIN_FAILING_TIME)

@@ -9,6 +9,7 @@
 //! So a group needs no memory for its backlog.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -35,6 +36,8 @@ pub(super) struct Group {
     pub(super) successes: u64,
     /// No message from this sequence number on has been processed.
     pub(super) processed_end: u64,
+    /// The last message that was processed while another had failed, and its topic.
+    pub(super) last_processed: Option<(u64, Arc<str>)>,
     /// The requeued messages that have not been delivered again, by the end of their backoff.
     pub(super) retries: BTreeSet<(Instant, u64)>,
     /// The backoffs up to this time have ended.
@@ -97,6 +100,8 @@ pub(super) struct Requeues {
     /// The latest backoff, and its end.
     pub(super) backoff: Duration,
     pub(super) retry_at: Instant,
+    /// Whether it no longer holds back the later messages of its topic.
+    pub(super) is_overtaken: bool,
 }
 
 impl Group {
@@ -111,6 +116,7 @@ impl Group {
             failures: HashMap::new(),
             successes: 0,
             processed_end: 0,
+            last_processed: None,
             retries: BTreeSet::new(),
             retry_clock: now,
             has_just_retried: false,

@@ -358,6 +358,24 @@ fn backoffs_keep_the_order_after_an_outage() {
 }
 
 #[test]
+fn message_in_its_backoff_holds_back_only_its_own_topic() {
+    let mut queue = Fixture::new(false);
+    queue.state.limits = QueueLimits::default();
+    for topic in ["a", "a", "b"] {
+        queue.send(topic, 1);
+    }
+    let consumer = queue.attach(SHARED_GROUP, 1, "", 1);
+    assert_eq!(queue.receive(consumer), [0]);
+    queue.settle(consumer, &[0], Verdict::Requeued);
+    queue.state.grant(consumer, 9);
+    assert_eq!(queue.receive(consumer), [2]);
+    queue.settle(consumer, &[2], Verdict::Done);
+    assert!(queue.receive(consumer).is_empty());
+    queue.state.retry_due(queue.now + MAX_BACKOFF);
+    assert_eq!(queue.receive(consumer), [0, 1]);
+}
+
+#[test]
 fn many_failing_jobs_leave_room_for_the_others() {
     let mut queue = Fixture::new(false);
     queue.send("a", 2001);
