@@ -1,9 +1,12 @@
 //! Receives the messages of a queue.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 use weida_core::{Error, Result};
 
 use super::options::ConsumerOptions;
@@ -43,9 +46,28 @@ pub struct QueueConsumer {
 struct ConsumerState {
     dialer: Dialer,
     sessions: Arc<Sessions>,
-    /// The delivery that a cancelled `recv` was reading, and its payload so far.
-    partial: tokio::sync::Mutex<Option<(IncomingTransfer, Acker, Vec<u8>)>>,
+    /// The deliveries that cancelled calls of `recv` were reading.
+    interrupted: Mutex<VecDeque<PartialDelivery>>,
+    has_interrupted: Notify,
     _runtime: Arc<RuntimeGuard>,
+}
+
+/// A delivery, and its payload so far.
+type PartialDelivery = (IncomingTransfer, Acker, Vec<u8>);
+
+/// Leaves its delivery to the next call of `recv` if it is dropped.
+struct ReadGuard<'a> {
+    state: &'a ConsumerState,
+    delivery: Option<PartialDelivery>,
+}
+
+impl Drop for ReadGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(delivery) = self.delivery.take() {
+            self.state.interrupted.lock().push_back(delivery);
+            self.state.has_interrupted.notify_one();
+        }
+    }
 }
 
 impl QueueConsumer {
@@ -60,7 +82,8 @@ impl QueueConsumer {
         let state = Arc::new(ConsumerState {
             dialer: Dialer::new(&runtime.pool, tls, Some(hook)),
             sessions,
-            partial: tokio::sync::Mutex::default(),
+            interrupted: Mutex::default(),
+            has_interrupted: Notify::new(),
             _runtime: runtime,
         });
         Self { state }
@@ -120,17 +143,14 @@ impl QueueConsumer {
     /// This method is cancel safe.
     pub async fn recv(&self) -> Result<Message> {
         let max_bytes = self.state.sessions.options.max_message_bytes;
-        let mut partial = self.state.partial.lock().await;
         loop {
-            let (transfer, _, payload) = match &mut *partial {
-                Some(delivery) => delivery,
-                empty @ None => {
-                    let (transfer, acker) = self.recv_transfer().await?;
-                    empty.insert((transfer, acker, Vec::new()))
-                }
+            let mut guard = ReadGuard {
+                state: &self.state,
+                delivery: None,
             };
+            let (transfer, _, payload) = guard.delivery.insert(self.next_delivery().await?);
             let read = poll_fn(|cx| transfer.poll_capped(cx, payload, max_bytes)).await;
-            let (transfer, acker, payload) = partial.take().expect("it was set above");
+            let (transfer, acker, payload) = guard.delivery.take().expect("it was set above");
             match read {
                 Ok(()) => return Ok(Message::new(transfer, payload, acker)),
                 Err(error @ Error::LimitExceeded(None)) => {
@@ -139,6 +159,25 @@ impl QueueConsumer {
                 }
                 // The transfer was interrupted, and the queue delivers it again.
                 Err(_) => acker.release(),
+            }
+        }
+    }
+
+    /// Returns an interrupted delivery, or waits for a new one. It holds no lock while it waits,
+    /// because the stream of a clone may stay unpolled for any time.
+    async fn next_delivery(&self) -> Result<PartialDelivery> {
+        loop {
+            let interrupted = self.state.interrupted.lock().pop_front();
+            if let Some(delivery) = interrupted {
+                return Ok(delivery);
+            }
+            tokio::select! {
+                biased;
+                received = self.recv_transfer() => {
+                    let (transfer, acker) = received?;
+                    return Ok((transfer, acker, Vec::new()));
+                }
+                () = self.state.has_interrupted.notified() => {}
             }
         }
     }
@@ -222,10 +261,8 @@ impl ConsumerState {
             self.dialer.shared().spawn_sender(closed);
         }
         self.dialer.close();
-        // If the lock is taken, a clone is reading that delivery, and returns it to its caller.
-        if let Ok(mut partial) = self.partial.try_lock()
-            && let Some((_transfer, acker, _)) = partial.take()
-        {
+        let interrupted = std::mem::take(&mut *self.interrupted.lock());
+        for (_transfer, acker, _) in interrupted {
             acker.release();
         }
     }
