@@ -36,7 +36,7 @@ pub(crate) fn describe(filter: &str) -> String {
 
 fn likely_spelling(filter: &str) -> String {
     // With a wildcard of weida, the filter mixes both spellings, and its dots are separators.
-    let dot = if filter.contains(['*', '#']) {
+    let dot = if filter.contains('*') || filter.contains(".#") {
         "."
     } else {
         "%2E"
@@ -57,6 +57,7 @@ mod tests {
         for (filter, expected) in [
             ("plant/+/temp", "plant.*.temp"),
             ("pump/v1.2/speed", "pump.v1%2E2.speed"),
+            ("pump/v1.2/#", "pump.v1%2E2.#"),
             ("plant/7.#", "plant.7.#"),
         ] {
             assert_eq!(likely_spelling(filter), expected);
