@@ -8,6 +8,7 @@
 //! curl http://127.0.0.1:8080/readings
 //! ```
 #![expect(clippy::print_stdout, reason = "the example prints what it does")]
+#![expect(clippy::disallowed_methods, reason = "a program spawns its own tasks")]
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -71,7 +71,8 @@
 //! # }
 //! ```
 //!
-//! Endpoints are like the ends of a channel: clone one to use it in several tasks.
+//! Endpoints are like the ends of a channel: clone one to use it in several tasks. Each further
+//! subscriber or consumer of one address opens a connection, and a server accepts 64 from one key.
 //!
 //! # Common tasks
 //!

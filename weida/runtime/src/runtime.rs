@@ -36,7 +36,8 @@ use crate::totals::{LiveConnection, TransportTotals};
 /// (endpoints hold one too), or when its Tokio runtime shuts down. It then keeps delivering what
 /// was sent for up to [`RuntimeConfig::linger`], and logs a warning with the number of messages
 /// that are left. So a program can send and return from `main`. Only `shutdown` and `drain` also
-/// wait for the requests that the program is answering.
+/// wait for the requests that a replier has accepted. Neither waits for those of an
+/// [`Acceptor`](crate::Acceptor), whose exchanges may last for any time.
 ///
 /// A drop returns at once, and the runtime lingers in the background. Only the shutdown of the
 /// Tokio runtime waits for that, or with [`owned`](Self::owned) the exit of the thread that dropped

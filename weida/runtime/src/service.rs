@@ -171,6 +171,9 @@ impl Replier {
     /// requests that it has accepted, however long that takes. Meanwhile, new ones get
     /// [`Error::Rejected`], so their senders can safely retry them.
     ///
+    /// Afterwards, drop the replier or shut the runtime down. Otherwise further requests wait for a
+    /// reader.
+    ///
     /// ```no_run
     /// # use weida::service::IncomingMessage;
     /// # async fn f(runtime: weida::Runtime, replier: weida::Replier) -> weida::Result<()> {

@@ -1,5 +1,6 @@
 //! Tests of what a long-running service relies on: owned streams, errors that end it, and a
 //! graceful end.
+#![expect(clippy::disallowed_methods, reason = "a program spawns its own tasks")]
 
 use std::time::Duration;
 
