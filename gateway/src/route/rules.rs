@@ -15,7 +15,7 @@ use weida_engine::adapter::{Deletions, HeaderChanges, RouteStats};
 use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{
-    EXPIRY, EXPIRY_ORIGINS, REPLY_TO, REQUEST_FIELDS, canonical_name,
+    DELETION, EXPIRY, EXPIRY_ORIGINS, REPLY_TO, REQUEST_FIELDS, canonical_name,
 };
 use weida_engine::message::payload::compression;
 use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_verified_names};
@@ -152,7 +152,13 @@ impl RouteRules {
     fn apply_retain(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
         match self.route.retain {
             RetainPolicy::AsPublished => {}
-            RetainPolicy::Strip => envelope.clear_retained(),
+            RetainPolicy::Strip => {
+                // Only the RETAIN flag makes an empty MQTT message a deletion.
+                if envelope.is_retained() && envelope.is_deletion() {
+                    envelope.headers.retain(|name, _| name != DELETION);
+                }
+                envelope.clear_retained();
+            }
             RetainPolicy::NeverForward if envelope.is_retained() => {
                 return Err((Outcome::Filtered, "the message is retained".into()));
             }
