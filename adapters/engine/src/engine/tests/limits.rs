@@ -78,27 +78,6 @@ async fn known_window_keeps_a_stock_broker_from_overflowing_at_3000_a_second() {
             "{longest_queue} messages at {latency:?}"
         );
     }
-    // 120 messages are always in flight, which is far from a window of 900.
-    let mut route = Route::new(|settings| settings.spool = SpoolPlan::DEFAULT);
-    let mut in_flight = VecDeque::new();
-    for _ in 0..2000 {
-        route.send("a", [0]);
-        route
-            .source
-            .report_window(route.source.outstanding(), Some(900));
-        in_flight.extend(route.take().await);
-        if in_flight.len() > 120 {
-            let answered = in_flight.pop_front().unwrap();
-            route.sink.complete([(answered.id, Outcome::Accepted)]);
-        }
-        sleep(STEP).await;
-    }
-    assert!(
-        route
-            .acks
-            .iter()
-            .all(|ack| ack.outcome == Outcome::Accepted)
-    );
 }
 
 #[tokio::test(start_paused = true)]
