@@ -266,7 +266,8 @@ pub enum WhenSlow {
     /// It spools them and acknowledges them as stored, also while it is stopped. This needs a durable
     /// store.
     Spool,
-    /// It leaves them at the source, even if it spools those of other sources.
+    /// It leaves them at the source, even if it spools those of other sources. While it has a backlog
+    /// on disk, it writes one of them behind that for every two deliveries.
     Wait,
     /// It writes them behind its backlog while that has fewer than this many messages, and otherwise
     /// leaves them at the source. So the source advances as fast as the backlog is delivered.

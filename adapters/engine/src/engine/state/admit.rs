@@ -499,7 +499,12 @@ impl RouteCore {
                     self.finish(index, outcome, now);
                 }
             }
-            (Admission::Spill(reason), None) => self.spill(index, reason),
+            (Admission::Spill(reason), None) => {
+                if !self.sources.options(id).when_slow.follows_plan() {
+                    self.backlog.use_shared_row();
+                }
+                self.spill(index, reason);
+            }
             (Admission::Pass, None) => {
                 self.entries.set_passing(index);
                 if self.controls.paused {

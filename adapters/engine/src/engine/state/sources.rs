@@ -62,6 +62,10 @@ impl Sources {
         self.slab.remove(id)
     }
 
+    pub(super) fn options(&self, id: SourceId) -> SourceOptions {
+        self.slab[id].options
+    }
+
     pub(super) fn set_options(&mut self, id: SourceId, options: SourceOptions) {
         self.slab[id].options = options;
     }

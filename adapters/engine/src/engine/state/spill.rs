@@ -122,10 +122,11 @@ impl RouteCore {
         let is_asked = match options.when_slow {
             WhenSlow::AsPlanned => self.settings.spool.while_stopped,
             WhenSlow::Spool => true,
-            WhenSlow::Wait => false,
+            WhenSlow::Wait => self.backlog.messages() > 0 && self.backlog.has_shared_row(),
             WhenSlow::SpoolUpTo(limit) => {
                 let rows = self.backlog.messages() + self.spool.arriving().0 as u64;
-                !self.spool.is_drained() && rows < u64::from(limit)
+                (!self.spool.is_drained() && rows < u64::from(limit))
+                    || (self.backlog.messages() > 0 && self.backlog.has_shared_row())
             }
         };
         (is_asked || would_be_lost) && self.settings.can_spool

@@ -9,6 +9,9 @@ use crate::message::envelope::Envelope;
 /// The senders whose messages are counted.
 const MAX_SENDERS: usize = 16;
 
+/// The most deliveries that count toward [`Backlog::has_shared_row`].
+const MAX_CREDIT: u32 = 512;
+
 /// The number, size and age of the messages that are only on disk, and their main senders.
 #[derive(Debug)]
 pub(crate) struct Backlog {
@@ -17,6 +20,8 @@ pub(crate) struct Backlog {
     bytes: u64,
     /// The values of `messages` and `bytes` when a message was last delivered.
     at_last_delivery: (u64, u64),
+    /// The deliveries that no [shared row](Self::has_shared_row) has used up yet.
+    credit: u32,
     /// The approximate arrival time of the oldest message.
     oldest: Instant,
     /// A Misra-Gries summary: each count is a lower bound. A slot with a count of 0 is free.
@@ -33,6 +38,7 @@ struct SenderCount {
 impl Backlog {
     pub(crate) fn new(contents: &SpoolContents, now: Instant) -> Self {
         Self {
+            credit: 0,
             messages: contents.messages,
             bytes: contents.bytes,
             at_last_delivery: (contents.messages, contents.bytes),
@@ -70,6 +76,20 @@ impl Backlog {
 
     pub(crate) const fn record_delivery(&mut self) {
         self.at_last_delivery = (self.messages, self.bytes);
+        if self.credit < MAX_CREDIT {
+            self.credit += 1;
+        }
+    }
+
+    /// Returns whether a source that would rather wait may write a row behind the backlog. Otherwise
+    /// a backlog that other sources keep up would stop it. It gets half of the deliveries, so that
+    /// its own rows do not keep the backlog up.
+    pub(crate) const fn has_shared_row(&self) -> bool {
+        self.credit >= 2
+    }
+
+    pub(crate) const fn use_shared_row(&mut self) {
+        self.credit = self.credit.saturating_sub(2);
     }
 
     /// Returns the name of the sender that has more than half of the messages, if it is known.
