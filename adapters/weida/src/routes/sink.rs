@@ -43,11 +43,11 @@ pub(crate) struct Publishers {
 }
 
 impl Publishers {
-    /// Returns whether a peer has subscribed to a topic.
+    /// Returns whether a peer has subscribed to a topic, and was not denied.
     pub(super) fn has_peers(&self) -> bool {
         self.plain
             .iter()
-            .any(|publisher| publisher.filter_count() > 0)
+            .any(|publisher| publisher.find_filter(|_| true).is_some())
             || self.gateways.has_filters()
     }
 
