@@ -44,6 +44,8 @@ pub(super) struct Feed {
     when_slow: WhenSlow,
     /// Whether the reader's filters may match a topic of the writer.
     may_match: bool,
+    /// Whether they have matched one.
+    pub(super) has_matched: bool,
     /// Whether a reload has removed the reader. It gets no more messages, and finishes those that
     /// it has.
     pub(super) is_removed: bool,
@@ -61,6 +63,7 @@ impl Feed {
             progress: Progress::Moving,
             when_slow: WhenSlow::AsPlanned,
             may_match: true,
+            has_matched: false,
             is_removed: false,
             resync: None,
         };
@@ -100,7 +103,8 @@ impl Feed {
             Progress::Stalled => !self.is_idle(),
             Progress::Down => true,
         };
-        self.is_active() && !is_held
+        let would_drop = self.backlog == Backlog::Stuck && self.is_lossy();
+        self.is_active() && !is_held && !would_drop
     }
 
     /// Returns whether the reader's keys say to lose messages rather than to wait.
@@ -186,7 +190,9 @@ impl Feed {
         kind: SourceKind,
     ) {
         let mut copy = self.copier.copy(message, topic);
-        copy.source_mode = message.source_mode;
+        // The writer has the message, and offers it again if the reader returns it.
+        copy.source_mode = SourceMode::Redelivers;
+        self.has_matched = true;
         copy.source_kind = kind;
         self.target.next_source().push(Some(tag), copy);
     }
@@ -194,6 +200,7 @@ impl Feed {
     /// Pushes a message that the writer does not keep for this reader, or counts it as dropped if
     /// there is no room.
     pub(super) fn push_unkept(&mut self, message: &Envelope, topic: &Topic, kind: SourceKind) {
+        self.has_matched = true;
         if self.backlog != Backlog::HasRoom {
             let dropped = Outcome::Dropped(DropCause::QueueFull);
             return self.target.source.discard(message.payload.len(), &dropped);

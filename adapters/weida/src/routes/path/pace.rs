@@ -71,7 +71,10 @@ impl Pace<'_> {
                 Backlog::HasRoom | Backlog::Full(_) if can_be_slowed => {
                     !feed.is_lossy() || !any_has_room()
                 }
-                Backlog::HasRoom | Backlog::Full(_) => is_alone,
+                Backlog::HasRoom | Backlog::Full(_) => {
+                    let matched = feeds.iter().filter(|feed| feed.has_matched);
+                    is_alone || (!self.has_peers && matched.count() == 1)
+                }
             }
         })
     }
