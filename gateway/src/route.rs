@@ -36,8 +36,7 @@ use weida_engine::engine::{
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::metrics::RouteState;
 use weida_engine::{
-    ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId, SourceMode,
-    TopicSyntax,
+    ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId, TopicSyntax,
 };
 use weida_expr::Pipeline;
 
@@ -238,9 +237,9 @@ impl RouteFilter for RuleFilter {
             && !Pipeline::is_excluded_part(envelope)
             && let Err(denial) = self.check_deny_rules(envelope)
         {
-            // A direct route would have refused the message, without a dead letter.
+            // A direct route would never have seen the message, so the reader does not fail.
             if !envelope.is_part && self.own_path == Some(OwnPath::Published) {
-                envelope.source_mode = SourceMode::Unacknowledged;
+                return Err((Outcome::Filtered, denial.1));
             }
             return Err(denial);
         }
