@@ -272,7 +272,7 @@ impl<'a> RouteLoader<'a> {
         let settings = self.scope.settings;
         draft.check(settings.store_is_durable, out);
         paths::inherit_keys(&mut draft, writers, settings.store_is_durable);
-        draft.sink.deletions = deletions(&draft.sink);
+        draft.sink.deletions = deletions(&draft.sink, writers);
         let section = &draft.section;
         let options = &draft.options;
         let to = &draft.to;
@@ -424,10 +424,13 @@ impl<'a> RouteLoader<'a> {
     }
 }
 
-/// Returns what a deletion means to a sink, given its template.
-fn deletions(sink: &SinkCaps) -> Deletions {
+/// Returns what a deletion means to a sink, given its template and those of the path's `writers`.
+fn deletions(sink: &SinkCaps, writers: &[&RouteConfig]) -> Deletions {
     let text = sink.template.as_deref().unwrap_or("{topic}");
-    let names_message = Template::parse(text, sink.syntax).is_ok_and(|name| name.names_message());
+    let names_message = Template::parse(text, sink.syntax).is_ok_and(|name| name.names_message())
+        && writers
+            .iter()
+            .all(|writer| writer.route.topic.names_message());
     if sink.deletions == Deletions::Applied && names_message {
         Deletions::ByOwnName
     } else {
