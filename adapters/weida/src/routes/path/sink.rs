@@ -51,7 +51,7 @@ const CLOSE_TICKS: u64 = 5 * TICKS_PER_SECOND;
 const NO_READER: Reason = Reason::advised(
     "no route that reads the path matches the topic",
     "Add a reader for these messages, or exclude them with `when`. `on_unroutable` on the route \
-     decides what happens to them.",
+     decides what happens to them, and its readers inherit that unless they set their own.",
 );
 
 const NO_SUBSCRIBER: Outcome = Outcome::Published {
