@@ -9,11 +9,13 @@ mod orphan;
 mod owned_state;
 pub(crate) mod registry;
 mod replay;
+mod replies;
 pub mod rules;
 mod spool_move;
 pub(crate) mod tap;
 #[cfg(test)]
 pub(crate) mod tests;
+mod timer;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -21,7 +23,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_core::Filter;
@@ -36,7 +38,8 @@ use weida_engine::engine::{
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::metrics::RouteState;
 use weida_engine::{
-    ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId, TopicSyntax,
+    ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId, Topic,
+    TopicSyntax,
 };
 use weida_expr::Pipeline;
 
@@ -44,9 +47,11 @@ use self::destination::Destination;
 pub(crate) use self::orphan::{Orphan, OrphanError};
 pub(crate) use self::owned_state::OwnedState;
 use self::replay::Replay;
+use self::replies::ReplyRoute;
 use self::rules::RouteRules;
 use self::spool_move::SpoolMove;
 use self::tap::{RouteTaps, Selector, Tap};
+use self::timer::Timer;
 use crate::config::{RouteConfig, paths};
 use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, Unindexed};
 use crate::telemetry::traces::{RouteTracer, Tracer};
@@ -62,6 +67,8 @@ pub struct RouteShared {
     stats: Arc<RouteStats>,
     taps: Arc<RouteTaps>,
     pub(crate) ends: ArcSwapOption<RouteEnds>,
+    timer: watch::Sender<Option<Timer>>,
+    reply_route: ArcSwapOption<ReplyRoute>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
     pub(crate) moves: (mpsc::Sender<SpoolMove>, Mutex<mpsc::Receiver<SpoolMove>>),
     /// Whether the route has not started yet, or was removed and has drained.
@@ -84,6 +91,8 @@ impl RouteShared {
             stats: Arc::default(),
             taps: Arc::default(),
             ends: ArcSwapOption::empty(),
+            timer: watch::Sender::new(None),
+            reply_route: ArcSwapOption::empty(),
             replays: (replays, Mutex::new(replay_rx)),
             moves: (moves, Mutex::new(move_rx)),
             is_stopped: AtomicBool::new(true),
@@ -139,7 +148,14 @@ impl RouteShared {
         };
         let engine = self.engine.clone();
         let maintenance = stop.run_until_cancelled(maintenance);
-        let run = async { tokio::join!(biased; close, engine.run(stop.clone()), maintenance) };
+        let own_ends = stop.run_until_cancelled(async {
+            tokio::join!(
+                timer::run(self.timer.subscribe()),
+                replies::forward(self.engine.calls(), &self.reply_route),
+            )
+        });
+        let run =
+            async { tokio::join!(biased; close, engine.run(stop.clone()), maintenance, own_ends) };
         self.released.run_until_cancelled(Box::pin(run)).await;
     }
 
@@ -172,6 +188,7 @@ struct RuleFilter {
     deny_rules: Vec<AclRule>,
     /// The kind of path that the route reads, if any.
     own_path: Option<OwnPath>,
+    carries_replies: bool,
     /// The weida address to which the route sends, if any.
     weida_address: Option<String>,
     route_tracer: RouteTracer,
@@ -231,8 +248,8 @@ impl RouteFilter for RuleFilter {
             self.check_deny_rules(envelope)?;
             return self.rules.apply_again(envelope, now);
         }
-        // The listener has seen only the whole message, and only the writer of a path.
-        let is_new_name = envelope.is_part || self.own_path.is_some();
+        // The listener has seen only the whole message, and only the first route that it takes.
+        let is_new_name = envelope.is_part || self.own_path.is_some() || self.carries_replies;
         if is_new_name
             && !Pipeline::is_excluded_part(envelope)
             && let Err(denial) = self.check_deny_rules(envelope)
@@ -321,7 +338,7 @@ impl RouteHandle {
         let route_tracer = RouteTracer::new(tracer, config);
         let is_checked =
             |rule: &&AclRule| !rule.deny_publish.is_empty() && !config.route.keeps_names();
-        let entries = paths::entries(config, all).into_iter();
+        let entries = paths::senders(config, all).into_iter();
         let sources = entries.filter_map(|entry| Some((entry.from.clone()?, entry.source.syntax)));
         shared.engine.set_name(self.name().clone());
         shared.engine.set_filter(Arc::new(RuleFilter {
@@ -329,6 +346,7 @@ impl RouteHandle {
             sources: sources.collect(),
             deny_rules: acl.iter().filter(is_checked).cloned().collect(),
             own_path: config.source.own_path,
+            carries_replies: config.replies_of().is_some(),
             weida_address: config.weida_address.clone(),
             route_tracer,
             destination: Arc::new(Destination::new(config)),
@@ -342,6 +360,33 @@ impl RouteHandle {
                 forward: dead_letter_route.map(|route| route.ends.clone()),
             });
         }
+    }
+
+    /// Connects the route to its timer and to the route that carries its replies, where it has them.
+    fn connect_own_ends(&self, reply_route: Option<&Self>) {
+        let shared = &self.shared;
+        shared
+            .timer
+            .send_replace(self.config.period().map(|period| Timer {
+                period,
+                ticks_at_start: period > timer::LONGEST_FIRST_WAIT && !self.config.filters(),
+                topic: Topic::new(self.config.source.syntax, self.name().as_str()),
+                ends: self.ends.clone(),
+            }));
+        // Calls from before a reload may still be open, so a route that is gone stays here.
+        if let Some(route) = reply_route {
+            let sends_requests = self.config.request_spec.is_some();
+            shared.reply_route.store(Some(Arc::new(ReplyRoute {
+                ends: route.ends.clone(),
+                timeout: sends_requests.then_some(self.config.settings.unresponsive_after),
+                max_bytes: self.config.route.max_message_bytes,
+            })));
+        }
+    }
+
+    /// Stops the route's timer, if it has one.
+    pub(crate) fn stop_timer(&self) {
+        self.shared.timer.send_replace(None);
     }
 
     /// Returns the route's configuration.

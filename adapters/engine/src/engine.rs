@@ -32,14 +32,15 @@ use std::fmt;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering as Atomic};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::error;
@@ -55,7 +56,7 @@ pub use self::settings::{
     DeadLetterTarget, DedupSettings, Lifetime, Ordering, Overflow, ReportSettings, RequestSettings,
     RouteSettings, SpoolPlan, Spooling, Unroutable, WhenSlow,
 };
-pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};
+pub use self::sink::{Call, Completer, Delivery, DeliveryId, SinkHandle};
 pub use self::source::{REMOVED_FILTER, SourceHandle};
 pub use self::spool_lock::SpoolLock;
 pub use self::state::{Progress, Status};
@@ -162,6 +163,7 @@ struct Inner {
     shared: Mutex<Shared>,
     store: Option<Arc<dyn RouteStore>>,
     resync: Resync,
+    calls: OnceLock<mpsc::UnboundedSender<Call>>,
     epochs: AtomicU64,
     /// Changes with `Shared::filter`, so that sources can cache the filter.
     filter_version: AtomicU64,
@@ -273,6 +275,7 @@ impl Engine {
             id,
             store,
             resync: Resync::default(),
+            calls: OnceLock::new(),
             epochs: AtomicU64::new(0),
             filter_version: AtomicU64::new(0),
         }))
@@ -307,6 +310,17 @@ impl Engine {
     pub fn set_filter(&self, filter: Arc<dyn RouteFilter>) {
         self.lock().filter = Some(filter);
         self.0.filter_version.fetch_add(1, Atomic::Release);
+    }
+
+    /// Returns the deliveries and successful replies of the sink while the route
+    /// [forwards replies](RouteSettings::forwards_replies). The receiver must complete each delivery
+    /// that has a reply, so the route's window bounds the channel. Only the first receiver gets any.
+    #[must_use]
+    pub fn calls(&self) -> mpsc::UnboundedReceiver<Call> {
+        #[expect(clippy::disallowed_methods, reason = "the window bounds it")]
+        let (sender, receiver) = mpsc::unbounded_channel();
+        self.0.calls.get_or_init(|| sender);
+        receiver
     }
 
     /// Drives the route's timers and store until `stop` is cancelled and the store's writes have

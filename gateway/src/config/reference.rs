@@ -223,7 +223,10 @@ fn sections_of(table: &TableSchema, config: &Config) -> Vec<Section> {
             .is_none_or(|table_adapter| table_adapter == adapter)
     };
     let end_section = |end: &AnyEnd| matches_adapter(&end.adapter).then(|| end.section.clone());
-    let routes = config.routes.iter().filter(|route| route.from.is_some());
+    let routes = config
+        .routes
+        .iter()
+        .filter(|route| route.from.is_some() || route.period().is_some());
     match table.path {
         path if !table.repeated => vec![config.loaded.root.section(path)],
         "acl" => config.acl.iter().map(|rule| rule.section.clone()).collect(),

@@ -5,6 +5,7 @@
 //! and defaults are derived from those capabilities.
 
 pub(super) mod budget;
+mod calls;
 mod cycles;
 mod derive;
 mod duplex;
@@ -17,11 +18,13 @@ mod readers;
 mod replies;
 mod settings;
 mod table;
+mod timer;
 
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
@@ -30,17 +33,19 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::{Diagnostics, Location, Section};
 use weida_engine::report;
-use weida_engine::{Pattern, Template};
+use weida_engine::{Pattern, RouteId, Template};
 use weida_expr::Pipeline;
 
 pub(super) use self::expressions::descriptor_copy;
 pub use self::table::{
     Buffer, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions, DeadLetterTo, Dedup,
-    EndTarget, Protobuf, RateLimit, Report, Retry, RouteOptions,
+    EndTarget, Protobuf, RateLimit, ReplyOptions, Report, Retry, RouteOptions, Timer,
 };
 
 /// Suffix that is appended to a route's name to name the route that carries its dead letters.
 pub const DEAD_LETTER_SUFFIX: &str = ".dead";
+/// Suffix that is appended to a route's name to name the route that carries its replies.
+pub const REPLY_SUFFIX: &str = ".reply";
 
 /// The parts of the configuration that routes can refer to.
 #[derive(Debug, Clone, Copy)]
@@ -93,6 +98,7 @@ pub(super) fn load(
     }
     cycles::check(&routes, &options, out);
     budget::apply(&mut routes, &options, memory_high);
+    routes.iter_mut().for_each(calls::complete_request_spec);
     let disabled = disabled.into_iter().map(|(route, _)| route).collect();
     (routes, disabled)
 }
@@ -125,8 +131,13 @@ fn check_unique_ids<'a>(routes: impl Iterator<Item = &'a RouteConfig>, out: &mut
 pub struct RouteConfig {
     /// The part of the configuration that adapters use.
     pub spec: Arc<RouteSpec>,
-    /// The source, or `None` if the route carries dead letters.
+    /// The source, or `None` if the route carries dead letters or has an `own_source`.
     pub from: Option<AnyEnd>,
+    /// The source, if it is a part of the gateway.
+    pub own_source: Option<OwnSource>,
+    /// What the sink uses in place of `spec`, if it replies only to requests and the route has
+    /// `reply.to`.
+    pub request_spec: Option<Arc<RouteSpec>>,
     /// The destination.
     pub to: AnyEnd,
     /// The reason the source and destination cannot provide at-least-once, if any.
@@ -158,6 +169,15 @@ pub struct RouteConfig {
     pub(super) shared_keys: paths::SharedKeys,
     /// The `[[route]]` table as written, which only the loader may read.
     pub(super) section: Section,
+}
+
+/// A source that no adapter serves.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OwnSource {
+    /// A timer with this period.
+    Timer(Duration),
+    /// The replies that the destination of this route gives.
+    Replies(RouteId),
 }
 
 /// The limits of one route's dead-letter queue.
@@ -216,13 +236,14 @@ impl Deref for RouteConfig {
 }
 
 impl RouteConfig {
-    /// Returns the route's source and destination. A route that carries dead letters has only a
+    /// Returns the route's source and destination. A route without [`from`](Self::from) has only a
     /// destination.
     pub fn ends(&self) -> impl Iterator<Item = RouteEnd<'_>> {
-        let ends = self.from.iter().chain([&self.to]);
-        ends.map(|end| RouteEnd {
+        let sink = (&self.to, self.request_spec.as_ref().unwrap_or(&self.spec));
+        let source = self.from.iter().map(|from| (from, &self.spec));
+        source.chain([sink]).map(|(end, spec)| RouteEnd {
             end,
-            spec: &self.spec,
+            spec,
             route_section: &self.section,
         })
     }
@@ -233,6 +254,28 @@ impl RouteConfig {
         self.route.name.as_str().strip_suffix(DEAD_LETTER_SUFFIX)
     }
 
+    /// Returns the period of the route's timer, if that is its source.
+    pub(crate) const fn period(&self) -> Option<Duration> {
+        match self.own_source {
+            Some(OwnSource::Timer(period)) => Some(period),
+            _ => None,
+        }
+    }
+
+    /// Returns the ID of the route whose replies this route carries, if any.
+    pub(crate) const fn replies_of(&self) -> Option<&RouteId> {
+        match &self.own_source {
+            Some(OwnSource::Replies(origin)) => Some(origin),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the route whose replies this route carries, if any.
+    pub(crate) fn reply_origin(&self) -> Option<&str> {
+        self.replies_of()?;
+        self.route.name.as_str().strip_suffix(REPLY_SUFFIX)
+    }
+
     /// Returns where the route or one of its keys is written.
     pub(crate) fn location(&self, key: Option<&str>) -> Location {
         key.map_or_else(|| self.section.location(), |key| self.section.key(key))
@@ -241,12 +284,13 @@ impl RouteConfig {
     /// Returns the route's table as JSON, with current key names.
     #[must_use]
     pub fn definition(&self) -> serde_json::Value {
-        let mut definition = match self.dead_letter_origin() {
-            Some(origin) => serde_json::json!({
-                "name": self.route.name.as_str(),
-                "from": { "dead_letters_of": origin },
-            }),
-            None => self.section.to_json(),
+        let name = self.route.name.as_str();
+        let derived =
+            |key: &str, origin: &str| serde_json::json!({ "name": name, "from": { key: origin } });
+        let mut definition = match (self.dead_letter_origin(), self.reply_origin()) {
+            (Some(origin), _) => derived("dead_letters_of", origin),
+            (None, Some(origin)) => derived("replies_of", origin),
+            (None, None) => self.section.to_json(),
         };
         if let Some(from) = &self.from {
             definition["from"] = from.section.to_json();

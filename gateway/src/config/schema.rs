@@ -15,7 +15,7 @@ use super::limits::MemoryTable;
 use super::names::Named;
 use super::peers::PeerTable;
 use super::process::{GatewayTable, IdentityTable, StoreTable};
-use super::route::{EndTarget, RouteOptions};
+use super::route::{EndTarget, RouteOptions, Timer};
 use super::telemetry::TelemetryTable;
 
 /// The keys that are listed first in the reference of `[[broker]]`, regardless of which struct
@@ -105,6 +105,8 @@ fn route() -> Value {
         base_schema["properties"][key]["description"] =
             format!("The {end}. Its other keys depend on the protocol.").into();
     }
+    let from = &mut base_schema["properties"]["from"];
+    *from = merge_schemas(from.take(), &ordered_schema::<Timer>());
     merge_schemas(
         with_name_key(&base_schema),
         &ordered_schema::<RouteOptions>(),

@@ -40,7 +40,7 @@ const KEYS: [AdvisedKey; 7] = [
         mention: "`when`",
         is_accepted: has_table,
     },
-    // A route of dead letters has the limit of its origin.
+    // A route of dead letters or replies has the limit of its origin.
     AdvisedKey {
         mention: "`max_message_bytes`",
         is_accepted: |_| true,
@@ -48,7 +48,7 @@ const KEYS: [AdvisedKey; 7] = [
 ];
 
 fn has_table(route: &RouteConfig) -> bool {
-    route.dead_letter_origin().is_none()
+    route.dead_letter_origin().is_none() && route.replies_of().is_none()
 }
 
 fn can_spill(route: &RouteConfig) -> bool {

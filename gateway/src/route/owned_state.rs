@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weida_engine::adapter::RETURN_SUFFIX;
 
-use crate::config::DEAD_LETTER_SUFFIX;
+use crate::config::{DEAD_LETTER_SUFFIX, REPLY_SUFFIX};
 
 /// The state that belongs to one route ID.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -37,7 +37,7 @@ impl OwnedState {
         }
         let id = &self.route;
         let mut advice = format!("add `id = {id:?}` to its route");
-        for suffix in [DEAD_LETTER_SUFFIX, RETURN_SUFFIX] {
+        for suffix in [DEAD_LETTER_SUFFIX, REPLY_SUFFIX, RETURN_SUFFIX] {
             if let Some(origin) = id.strip_suffix(suffix) {
                 advice += &format!(" (or `id = {origin:?}` to the route that it was derived from)");
             }

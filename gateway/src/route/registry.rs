@@ -31,7 +31,7 @@ use weida_engine::{
 use weida_net::RemovedRoutes;
 
 use super::{RouteHandle, RouteShared};
-use crate::config::{Config, DEAD_LETTER_SUFFIX, RouteConfig};
+use crate::config::{Config, DEAD_LETTER_SUFFIX, REPLY_SUFFIX, RouteConfig};
 use crate::storage::{Persistence, QueueStore};
 use crate::telemetry::traces::Tracer;
 
@@ -207,6 +207,8 @@ impl RouteRegistry {
             if old.is_none_or(|old| !Arc::ptr_eq(old, route)) {
                 route.ends().activate();
             }
+            let reply_route = table.get(&RouteId::new(&format!("{}{REPLY_SUFFIX}", route.id())));
+            route.connect_own_ends(reply_route.map(|handle| &**handle));
             self.start_tasks(route, tasks);
         }
 
@@ -215,6 +217,7 @@ impl RouteRegistry {
             if table.get(old.id()).is_some() {
                 continue;
             }
+            old.stop_timer();
             let mut removed = self.removed.lock();
             removed.retain(|route| route.strong_count() > 0);
             removed.push(Arc::downgrade(old));

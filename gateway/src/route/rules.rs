@@ -55,6 +55,7 @@ pub struct RouteRules {
     /// Whether other routes can read the destination, and decide on a deletion.
     writes_path: bool,
     reads_path: bool,
+    sends_requests: bool,
     /// Whether the route has `report`.
     reports: bool,
     /// Whether an expression reads `query`, so that a replay needs it too.
@@ -110,6 +111,7 @@ impl RouteRules {
             deletions: (!config.carries_dead_letters()).then_some(config.sink.deletions),
             writes_path: config.sink.own_path.is_some(),
             reads_path: config.source.own_path.is_some(),
+            sends_requests: config.route.is_request || config.request_spec.is_some(),
             reports: config.settings.report.is_some(),
             reads_query,
             forwards_query: later_readers("query").next().is_some(),
@@ -290,7 +292,7 @@ impl RouteRules {
         if envelope.is_one_way {
             // The route has not checked a reply address in a header.
             envelope.headers.mark_ordinary(&[REPLY_TO]);
-        } else if self.route.is_request {
+        } else if self.sends_requests {
             envelope.headers.mark_ordinary(&REQUEST_FIELDS);
         }
         self.check_limits(envelope, now)?;

@@ -127,13 +127,18 @@ impl Shutdown {
             .partition(|route| route.config().is_from_peer());
         // A route with no weida end must be empty before the components stop, because its source
         // and destination stop at the same time. So must a route whose path leads to other routes.
-        // Dead-letter routes stay open for the routes that feed them.
+        // Routes of dead letters and replies stay open for the routes that feed them.
         let has_no_weida_end = |route: &&&Arc<RouteHandle>| {
             let config = route.config();
-            (!config.is_to_peer() || config.sink.has_readers) && !config.carries_dead_letters()
+            (!config.is_to_peer() || config.sink.has_readers)
+                && !config.carries_dead_letters()
+                && config.replies_of().is_none()
         };
         let non_weida_routes: Vec<_> = others.iter().filter(has_no_weida_end).collect();
-        routes.iter().for_each(|route| route.engine().drain());
+        for route in &routes {
+            route.stop_timer();
+            route.engine().drain();
+        }
         for route in &non_weida_routes {
             route.engine().set_paused(true);
         }

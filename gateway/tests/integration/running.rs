@@ -8,6 +8,7 @@ mod http;
 mod logs;
 mod operators;
 mod paths;
+mod polling;
 mod probe;
 mod queues;
 mod refusals;

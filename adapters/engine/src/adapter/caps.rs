@@ -423,6 +423,9 @@ pub struct SinkCaps {
     pub ack_only: bool,
     /// Whether a request can be acknowledged to the source before its reply arrives.
     pub acks_before_reply: bool,
+    /// Whether the sink can report the reply to a one-way message, and bounds the wait for it. See
+    /// [`Completer::forwards_replies`](crate::Completer::forwards_replies).
+    pub replies_to_messages: bool,
     /// Whether the sink copies each message to its current subscribers without waiting for them. If
     /// so, `ack_on` is always `sent`.
     pub fan_out: bool,
@@ -508,6 +511,7 @@ impl SinkCaps {
             peer_reports: false,
             ack_only: false,
             acks_before_reply: false,
+            replies_to_messages: false,
             fan_out: false,
             completes_immediately: false,
             spool: Support::Yes,

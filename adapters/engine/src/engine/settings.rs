@@ -63,6 +63,10 @@ pub struct RouteSettings {
     pub fixed_destination: bool,
     /// Whether the source acknowledges in order, so that one unfinished message uses up its window.
     pub acks_in_order: bool,
+    /// Whether the source is a timer, which replaces a message that it recalls.
+    pub source_is_timer: bool,
+    /// Whether the destination's replies continue as messages. See [`Engine::calls`](super::Engine::calls).
+    pub forwards_replies: bool,
     /// Which messages keep their order.
     pub ordering: Ordering,
     /// How long a one-way message may wait. Time does not count while the destination is
@@ -116,6 +120,8 @@ impl Default for RouteSettings {
             lifetime: Lifetime::Unlimited,
             fixed_destination: false,
             acks_in_order: false,
+            source_is_timer: false,
+            forwards_replies: false,
             ordering: Ordering::None,
             timeout: None,
             unresponsive_after: Duration::from_secs(2),

@@ -8,9 +8,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::counters::Counters;
-use crate::engine::{ConnectionState, End, RouteEnds};
+use crate::engine::{ConnectionState, End, RouteEnds, Shared};
 use crate::message::envelope::{Envelope, SourceMode};
-use crate::message::outcome::{DropCause, Outcome, Reason};
+use crate::message::outcome::request_failure::RequestFailure;
+use crate::message::outcome::{DropCause, Outcome, Reason, Refusal, Reply};
 use crate::message::remedy;
 
 /// Identifies one attempt to deliver a message. Completing it a second time has no effect.
@@ -42,6 +43,17 @@ impl Delivery {
         self.deadline
             .filter(|at| Some(*at) != self.envelope.expires_at)
     }
+}
+
+/// A step of a delivery whose reply continues as a message. See [`Engine::calls`](super::Engine::calls).
+#[derive(Debug)]
+pub struct Call {
+    /// The delivery, which is still pending.
+    pub id: DeliveryId,
+    /// Completes the delivery.
+    pub completer: Completer,
+    /// The message and its successful reply, or `None` if the sink has only just taken the message.
+    pub replied: Option<(Arc<Envelope>, Box<Reply>)>,
 }
 
 /// Receives a route's messages and reports their outcomes.
@@ -90,7 +102,14 @@ impl SinkHandle {
         out: &mut Vec<Delivery>,
         max: usize,
     ) -> Poll<Option<usize>> {
-        self.completer.ends.poll_take(cx, out, max)
+        let before = out.len();
+        let polled = self.completer.ends.poll_take(cx, out, max);
+        if self.forwards_replies() {
+            for delivery in &out[before..] {
+                self.report_call(delivery.id, None);
+            }
+        }
+        polled
     }
 
     /// Waits until [`poll_recv_many`](Self::poll_recv_many) is ready.
@@ -132,9 +151,55 @@ impl Completer {
         }
         self.ends.engine().update(|shared, now| {
             for (id, outcome) in results {
-                shared.core.complete(id, outcome, None, now);
+                self.complete_one(shared, id, outcome, None, now);
             }
         });
+    }
+
+    /// Returns whether the route wants the destination's reply to a one-way message. The sink then
+    /// reports a success as [`Outcome::Reply`].
+    #[must_use]
+    pub fn forwards_replies(&self) -> bool {
+        self.ends.0.settings.forwards_replies
+    }
+
+    fn complete_one(
+        &self,
+        shared: &mut Shared,
+        id: DeliveryId,
+        outcome: Outcome,
+        reason: Option<Reason>,
+        now: Instant,
+    ) {
+        let outcome = match outcome {
+            Outcome::Reply(reply) if self.forwards_replies() => match reply.failure {
+                None => {
+                    if let Some(request) = shared.core.pending_message(id) {
+                        self.report_call(id, Some((request, reply)));
+                    }
+                    return;
+                }
+                Some(RequestFailure::UnknownEndpoint) => Outcome::Refused(Refusal::UnknownEndpoint),
+                Some(RequestFailure::TooLarge) => Outcome::Refused(Refusal::TooLarge),
+                Some(RequestFailure::Rejected) => Outcome::Refused(Refusal::Rejected),
+                // The responder, or something behind it, may recover.
+                Some(_) => Outcome::Uncertain,
+            },
+            outcome => outcome,
+        };
+        shared.core.complete(id, outcome, reason, now);
+    }
+
+    fn report_call(&self, id: DeliveryId, replied: Option<(Arc<Envelope>, Box<Reply>)>) {
+        if let Some(calls) = self.ends.engine().0.calls.get() {
+            let completer = self.clone();
+            // The receiver ends only with the route.
+            let _: Result<(), _> = calls.send(Call {
+                id,
+                completer,
+                replied,
+            });
+        }
     }
 
     /// Reports that the destination has stored a batch, apart from a number of `duplicates` that it
@@ -149,7 +214,7 @@ impl Completer {
     pub fn fail(&self, id: DeliveryId, outcome: Outcome, reason: impl Into<Reason>) {
         let reason = Some(reason.into().or_remedy(remedy::for_outcome(&outcome)));
         self.ends.engine().update(|shared, now| {
-            shared.core.complete(id, outcome, reason, now);
+            self.complete_one(shared, id, outcome, reason, now);
         });
     }
 

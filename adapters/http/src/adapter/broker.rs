@@ -103,6 +103,7 @@ impl Adapter for HttpBroker {
             },
             keeps_order: sink.ordered,
             refuses_in_order: true,
+            replies_to_messages: sink.batch.is_none(),
             names_senders: match sink.batch {
                 Some(_) => Support::No("a batch has no headers of its messages"),
                 None => Support::Yes,

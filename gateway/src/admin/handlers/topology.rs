@@ -19,7 +19,8 @@ use crate::monitor::GatewayState;
 pub(crate) struct Node {
     /// `listen:NAME`, `broker:NAME`, `weida:ADDRESS`.
     id: String,
-    /// `listener`, `broker`, `weida`, or `route` for the dead letters of a route.
+    /// `listener`, `broker`, `weida`, `timer`, `replies` for the replies that a route gets, or `route`
+    /// for its dead letters.
     kind: String,
     label: String,
     /// Protocol of the node: the `id` of an entry in the topology's `protocols` list.
@@ -104,9 +105,15 @@ pub(in crate::admin) async fn topology(State(state): State<Arc<GatewayState>>) -
             node(kind, label, adapter.protocol, None)
         };
         let to = node_at(&config.to, config.sink.address.as_deref());
-        let from = match (&config.from, config.dead_letter_origin()) {
-            (Some(from), _) => node_at(from, config.source.address.as_deref()),
-            (None, origin_route) => node("route", origin_route.unwrap_or_default(), "weida", None),
+        let from = match (
+            &config.from,
+            config.dead_letter_origin(),
+            config.reply_origin(),
+        ) {
+            (Some(from), ..) => node_at(from, config.source.address.as_deref()),
+            (None, Some(origin), _) => node("route", origin, "weida", None),
+            (None, _, Some(origin)) => node("replies", origin, "weida", None),
+            (None, None, None) => node("timer", route.name().as_str(), "weida", None),
         };
         let rate = state.monitor().rate(route.id());
         let is_connected = |end| route.ends().state(end) == ConnectionState::Connected;

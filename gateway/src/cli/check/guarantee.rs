@@ -7,7 +7,7 @@ use weida_engine::adapter::{OwnPath, RouteSpec};
 use weida_engine::engine::{Ordering, Overflow, Spooling};
 use weida_engine::{AckOn, DeliveryClass};
 
-use crate::config::{Config, RouteConfig, StoreEngine, StoreSettings, paths};
+use crate::config::{Config, REPLY_SUFFIX, RouteConfig, StoreEngine, StoreSettings, paths};
 use crate::monitor::approximate_size;
 use crate::storage::log::spool_capacity;
 
@@ -16,6 +16,12 @@ use crate::storage::log::spool_capacity;
 pub(in crate::cli) fn describe(route: &RouteConfig, config: &Config) -> String {
     let mut lines = vec![guarantee(route, may_reach_peers(route, config))];
     lines.extend(through_path(route, &config.routes));
+    if route.settings.forwards_replies {
+        let name = &route.route.name;
+        lines.push(format!(
+            "replies continue on the route {name}{REPLY_SUFFIX}; a call can repeat after a failure"
+        ));
+    }
     lines.push(format!(
         "during an outage, {}",
         outage(route, &config.store)
@@ -49,7 +55,8 @@ fn through_path(reader: &RouteConfig, all: &[RouteConfig]) -> Vec<String> {
     sources.into_iter().map(line).collect()
 }
 
-fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
+fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
+    let carries_replies = spec.replies_of().is_some();
     let settings = &spec.settings;
     if spec.route.is_request {
         return "requests fail after their timeout".to_owned();
@@ -81,7 +88,7 @@ fn outage(spec: &RouteSpec, store: &StoreSettings) -> String {
     let buffer = approximate_size(settings.buffer_bytes as u64);
     let then = match settings.overflow {
         Overflow::Spill => return spool(),
-        Overflow::Block if settings.spool.takes_late() && settings.plan.keeps_all() => {
+        Overflow::Block if may_spool && (settings.plan.keeps_all() || carries_replies) => {
             return spool();
         }
         Overflow::Block if settings.spool.takes_late() => {

@@ -29,7 +29,7 @@ type TopicPattern = Vec<Level>;
 struct Edge<'a> {
     route: &'a RouteConfig,
     /// The route whose source supplies the messages. This is `route` itself, unless `route` carries
-    /// another route's dead letters.
+    /// another route's dead letters or replies.
     origin: &'a RouteConfig,
     reads: Vec<TopicPattern>,
     writes: Vec<TopicPattern>,
@@ -65,7 +65,14 @@ pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut 
     for writer in &edges {
         let mut readers: Vec<usize> = (0..edges.len()).collect();
         readers.retain(|reader| writer.may_feed(&edges[*reader]));
-        if republishes_unchanged(writer.route, writer.route) {
+        if writer.route.replies_of().is_some() && republishes_unchanged(writer.origin, writer.route)
+        {
+            let key = writer.route.sink.template_key;
+            report!(out, error "E039" at writer.route.to.section.location(),
+                "the replies would go to the broker and {key} that their requests came from";
+                help: "set another `{key}` in `reply.to`, such as \"reply{}{{topic}}\"",
+                writer.route.sink.syntax.separator());
+        } else if republishes_unchanged(writer.route, writer.route) {
             let to = &writer.route.to;
             let key = writer.route.sink.template_key;
             report!(out, warning "W024" at to.section.location(),
@@ -163,7 +170,10 @@ fn find_cycles(successors: &[Vec<usize>]) -> Vec<Vec<usize>> {
 
 impl<'a> Edge<'a> {
     fn new(route: &'a RouteConfig, routes: &'a [RouteConfig]) -> Self {
-        let origin_id = route.dead_letters_of.as_ref();
+        let origin_id = route
+            .dead_letters_of
+            .as_ref()
+            .or_else(|| route.replies_of());
         let origin = origin_id.and_then(|of| routes.iter().find(|other| other.route.id == *of));
         let origin = origin.unwrap_or(route);
         let parse = |filter: &String| parse_filter(filter, origin.source.syntax);

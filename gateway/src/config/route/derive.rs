@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use weida_engine::adapter::{
     AnyEnd, DeadLetterOverflow, Deletions, EndScope, Exchange, GraphNode, ListenerAddresses,
-    LossPolicy, OwnPath, RouteSpec, SinkCaps, SourceCaps,
+    LossPolicy, OwnPath, RouteSpec, SinkCaps, SourceCaps, Support,
 };
 use weida_engine::config::{Count, Diagnostics, Location, MIB, Section, Size};
 use weida_engine::engine::{End, Ordering, Unroutable};
@@ -19,8 +19,8 @@ use weida_engine::{
 
 use super::guarantee::RouteDraft;
 use super::{
-    Buffer, DEAD_LETTER_SUFFIX, DeadLetterOptions, DeadLetterTo, RouteConfig, RouteOptions,
-    RouteScope, ends, expressions, paths,
+    Buffer, DEAD_LETTER_SUFFIX, DeadLetterOptions, DeadLetterTo, OwnSource, RouteConfig,
+    RouteOptions, RouteScope, ends, expressions, paths, timer,
 };
 use crate::config::names::{check_spelling, unique_name};
 
@@ -68,7 +68,14 @@ impl<'a> RouteLoader<'a> {
         sections: &[Section],
         out: &mut Diagnostics,
     ) -> Vec<(RouteConfig, RouteOptions)> {
-        let drafts = Vec::from_iter(sections.iter().filter_map(|table| self.draft(table, out)));
+        let mut drafts = Vec::new();
+        for table in sections {
+            if let Some((name, draft)) = self.draft(table, out) {
+                let replies = self.reply_draft(&name, &draft, out);
+                drafts.push((name, draft));
+                drafts.extend(replies);
+            }
+        }
         for (_, draft) in &drafts {
             if draft.options.enabled && draft.source.own_path == Some(OwnPath::Published) {
                 self.read_paths.push(draft.source.node.clone());
@@ -102,7 +109,10 @@ impl<'a> RouteLoader<'a> {
         let options: RouteOptions = reader.read(out).unwrap_or_default();
         reader.finish(out);
         check_options(&options, &section, out);
-        let mut from = ends::read(self.scope, &section, "from", End::Source, out);
+        let has_timer = section.has("from.every");
+        let period = has_timer.then(|| timer::read(&section, out)).flatten();
+        let from = (!has_timer).then(|| ends::read(self.scope, &section, "from", End::Source, out));
+        let mut from = from.flatten();
         let to = ends::read(self.scope, &section, "to", End::Sink, out);
 
         // Each end is checked even if the other is missing, so that all errors appear at once.
@@ -110,8 +120,21 @@ impl<'a> RouteLoader<'a> {
         let id = options.id.clone().or_else(|| name.clone());
         let mut scope = self.end_scope(id.as_deref().unwrap_or("route"));
         let exchange = |end: &AnyEnd| end.exchange(instances, scope);
-        let source_exchange = from.as_ref().map_or(Exchange::Either, exchange);
-        let sink_exchange = to.as_ref().map_or(Exchange::Either, exchange);
+        let forwards_replies = options.reply.to.is_some();
+        let source_exchange = match from.as_ref().map_or(Exchange::Either, exchange) {
+            Exchange::Request if forwards_replies => {
+                report!(out, error "E048" at section.key("reply"),
+                    "the source waits for each reply itself";
+                    help: "remove `reply`, or choose a source of one-way messages");
+                return None;
+            }
+            _ if has_timer || forwards_replies => Exchange::OneWay,
+            exchange => exchange,
+        };
+        let sink_exchange = match &to {
+            Some(to) if !forwards_replies => exchange(to),
+            _ => Exchange::Either,
+        };
         let is_request = match (source_exchange, sink_exchange) {
             (Exchange::Request, _) | (_, Exchange::Request) => true,
             (Exchange::Duplex { requests }, Exchange::Either)
@@ -134,12 +157,20 @@ impl<'a> RouteLoader<'a> {
         scope.is_request = end_uses_requests(source_exchange);
         let source = from
             .as_mut()
-            .map(|end| end.source_caps(instances, scope, out));
+            .map(|end| end.source_caps(instances, scope, out))
+            .or_else(|| period.map(|_| timer::source_caps()));
         scope.is_request = end_uses_requests(sink_exchange);
         scope.source = source.as_ref();
         let mut to = to?;
-        let sink = to.sink_caps(instances, scope, out);
-        let (from, source) = from.zip(source)?;
+        let (mut sink, sends_requests) = if forwards_replies {
+            self.replying_sink(&section, &mut to, scope, out)?
+        } else {
+            (to.sink_caps(instances, scope, out), false)
+        };
+        let source = source?;
+        if has_timer {
+            sink.spool = Support::No("the next tick replaces one that was not sent");
+        }
         if end_uses_requests(source_exchange) != end_uses_requests(sink_exchange) {
             let message = match source_exchange {
                 Exchange::Request => {
@@ -151,6 +182,7 @@ impl<'a> RouteLoader<'a> {
                 Exchange::Request => {
                     "choose a destination that replies, or a source of one-way messages"
                 }
+                _ if has_timer => "add `reply.to`, or choose a destination for one-way messages",
                 _ if to.section.has("reply") => "remove `reply` from `to`",
                 _ => "choose a source of requests, or a destination for one-way messages",
             };
@@ -161,7 +193,9 @@ impl<'a> RouteLoader<'a> {
             section,
             options,
             is_request,
-            from: Some(from),
+            from,
+            own_source: period.map(OwnSource::Timer),
+            sends_requests,
             source,
             to,
             sink,
@@ -231,6 +265,8 @@ impl<'a> RouteLoader<'a> {
             options,
             is_request: false,
             from: None,
+            own_source: None,
+            sends_requests: false,
             source,
             to,
             sink,
@@ -242,7 +278,7 @@ impl<'a> RouteLoader<'a> {
     fn join_paths(&self, name: &str, draft: &mut RouteDraft, writers: &[&RouteConfig]) {
         paths::add_writers(&mut draft.source, writers);
         // A destination may treat the messages of a fan-out differently. It has reported its errors.
-        if draft.source.fan_out && !writers.is_empty() {
+        if draft.source.fan_out && !writers.is_empty() && !draft.sends_requests {
             let mut scope = self.end_scope(draft.options.id.as_deref().unwrap_or(name));
             scope.source = Some(&draft.source);
             let instances = self.scope.instances;
@@ -399,8 +435,10 @@ impl<'a> RouteLoader<'a> {
             sink: sink.clone(),
         };
         let protobuf = options.protobuf.as_ref();
+        let spec = Arc::new(spec);
         let config = RouteConfig {
-            spec: Arc::new(spec),
+            request_spec: draft.sends_requests.then(|| Arc::clone(&spec)),
+            spec,
             source_names: draft.from.iter().flat_map(ends::source_names).collect(),
             destination_label: ends::destination_label(to, sink.address.as_deref()),
             weida_address: to.section.text("weida").map(str::to_owned),
@@ -414,6 +452,7 @@ impl<'a> RouteLoader<'a> {
                 && destination.iter().any(|(template, _)| template.uses_peer()),
             dead_letter_bounds: draft.dead_letter_bounds(),
             from: draft.from,
+            own_source: draft.own_source,
             to: draft.to,
             series,
             query_values,

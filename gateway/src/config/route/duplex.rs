@@ -75,6 +75,8 @@ impl RouteLoader<'_> {
             },
             is_request: false,
             from: Some(from),
+            own_source: None,
+            sends_requests: false,
             source,
             to,
             sink,

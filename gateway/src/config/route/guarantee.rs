@@ -8,7 +8,7 @@ use weida_engine::config::{Diagnostics, Section};
 use weida_engine::engine::{Ordering, Overflow, SpoolPlan, Spooling, Unroutable, UnroutableBasis};
 use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, Keeps, Level, LossDescription, report};
 
-use super::{DeadLetterTo, RouteOptions};
+use super::{DeadLetterTo, OwnSource, RouteOptions};
 
 /// A route whose source and destination have been validated, but whose defaults have not been
 /// derived yet.
@@ -18,12 +18,19 @@ pub(super) struct RouteDraft {
     pub(super) options: RouteOptions,
     pub(super) is_request: bool,
     pub(super) from: Option<AnyEnd>,
+    pub(super) own_source: Option<OwnSource>,
+    /// Whether the sink sends the route's one-way messages as requests, for `reply.to`.
+    pub(super) sends_requests: bool,
     pub(super) source: SourceCaps,
     pub(super) to: AnyEnd,
     pub(super) sink: SinkCaps,
 }
 
 impl RouteDraft {
+    pub(super) const fn has_timer(&self) -> bool {
+        matches!(self.own_source, Some(OwnSource::Timer(_)))
+    }
+
     /// Returns the route as it applies to its one-way messages.
     pub(super) fn one_way(&self) -> Self {
         Self {
@@ -260,6 +267,7 @@ impl RouteDraft {
         let is_configured = is_configured || self.sink.confirms == Level::Stored;
         match self.options.dead_letter.to {
             Some(configured) => configured.0,
+            None if self.has_timer() => DeadLetterTo::Discard,
             None if self.is_reliable()
                 || !self.is_request && (source_deletes_on_ack || is_configured) =>
             {
@@ -432,6 +440,11 @@ impl RouteDraft {
         let assumes_dlx = self.options.dead_letter.assume_dlx;
         let mut help = "write `to = \"store\"`";
         let message = match (self.dead_letter_to(), self.source.native_dead_letters) {
+            (DeadLetterTo::Discard, _) => return,
+            _ if self.has_timer() => {
+                help = "remove `dead_letter`";
+                "a timer keeps no dead letters, because the next tick replaces a failed one"
+            }
             (DeadLetterTo::Stop, _) if !source_can_keep_message && !self.spills() => {
                 "a message cannot stay at this source while the route is stopped"
             }

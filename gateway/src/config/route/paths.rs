@@ -194,6 +194,15 @@ pub(crate) fn entries<'a>(route: &'a RouteConfig, all: &'a [RouteConfig]) -> Vec
     })
 }
 
+/// Like [`entries`], but also follows replies back to their requests, whose sender they keep.
+pub(crate) fn senders<'a>(route: &'a RouteConfig, all: &'a [RouteConfig]) -> Vec<&'a RouteConfig> {
+    let is_outer =
+        |route: &RouteConfig| route.source.own_path.is_none() && route.replies_of().is_none();
+    follow(route, all, is_outer, |reader, writer| {
+        writer.sink.is_read_by(&reader.source) || reader.replies_of() == Some(&writer.route.id)
+    })
+}
+
 /// Returns the routes that bring messages to `reader`, each with the reason why its messages are only
 /// at-most-once on that way, if they are.
 pub(crate) fn outer_guarantees<'a>(

@@ -7,7 +7,11 @@ use weida_engine::config::Section;
 /// Returns the `[[route]]` tables, with `pattern = "subscribe"` in each source that has no pattern
 /// and names a path at which an enabled route publishes. Peers could not push to such a path.
 pub(super) fn with_default_patterns(routes: &[Section]) -> Vec<Section> {
-    let published: HashSet<&str> = routes.iter().filter_map(published_path).collect();
+    let published: HashSet<&str> = routes
+        .iter()
+        .flat_map(|route| ["to", "reply.to"].map(|key| published_path(route, key)))
+        .flatten()
+        .collect();
     let complete = |route: &Section| {
         let is_reader = (route.text("from.weida")).is_some_and(|path| published.contains(path));
         if is_reader && !route.has("from.pattern") && !route.has("from.subscription") {
@@ -19,9 +23,12 @@ pub(super) fn with_default_patterns(routes: &[Section]) -> Vec<Section> {
     routes.iter().map(complete).collect()
 }
 
-fn published_path(route: &Section) -> Option<&str> {
-    let path = route.text("to.weida")?;
-    let publishes = matches!(route.text("to.pattern"), None | Some("publish"));
+fn published_path<'a>(route: &'a Section, key: &str) -> Option<&'a str> {
+    let path = route.text(&format!("{key}.weida"))?;
+    let publishes = matches!(
+        route.text(&format!("{key}.pattern")),
+        None | Some("publish")
+    );
     // An environment variable sets the key as text.
     let is_disabled = route.text("enabled") == Some("false") || route.to_json()["enabled"] == false;
     (path.starts_with('/') && publishes && !is_disabled).then_some(path)

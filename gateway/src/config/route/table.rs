@@ -39,6 +39,8 @@ pub struct RouteOptions {
     pub buffer: Buffer,
     /// Where undeliverable messages go.
     pub dead_letter: DeadLetterOptions,
+    /// Where the destination's replies go.
+    pub reply: ReplyOptions,
     /// A CEL expression, such as `json.temp > 30`. The route forwards a message only if it is true.
     /// Other messages are acknowledged and count as filtered.
     pub when: Option<String>,
@@ -118,6 +120,24 @@ pub struct RouteOptions {
     pub max_hops: Count<1, 16>,
     /// Allows this route to be part of a cycle.
     pub allow_cycle: bool,
+}
+
+/// The handling of the destination's replies to one-way messages.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ReplyOptions {
+    /// A table like a route's `to`. The body of each successful reply goes there as a message, over a
+    /// route named `NAME.reply`. By default, replies are discarded.
+    pub to: Option<BTreeMap<String, serde_json::Value>>,
+}
+
+/// The key of a route's `from` table that makes its source a timer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Timer {
+    /// The period of a timer, which sends an empty message at each multiple of it since the Unix
+    /// epoch. The table can have no other key.
+    pub every: Option<Time<100, YEAR>>,
 }
 
 /// A route's report by exception. Other messages are acknowledged and count as filtered.

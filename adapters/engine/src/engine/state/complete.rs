@@ -1,5 +1,7 @@
 //! Handles the sink's outcomes: acknowledges, retries or dead-letters each message.
 
+use std::sync::Arc;
+
 use tokio::time::Instant;
 
 use super::keys::{Keys, Queue};
@@ -8,6 +10,7 @@ use super::turns::Turns;
 use super::{Entry, Phase, RouteCore, Row, State};
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::sink::DeliveryId;
+use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
 use crate::message::remedy;
 
@@ -105,6 +108,12 @@ impl RouteCore {
             matches!(entry.state, State::InFlight { serial, .. } if serial == id.serial)
                 && entry.accepted.is_none()
         })
+    }
+
+    /// Returns the message of a delivery that is [pending](Self::is_pending).
+    pub(crate) fn pending_message(&self, id: DeliveryId) -> Option<Arc<Envelope>> {
+        self.is_pending(id)
+            .then(|| Arc::clone(&self.entries[id.index].envelope))
     }
 
     pub(crate) fn count_attempt(&mut self, id: DeliveryId) {

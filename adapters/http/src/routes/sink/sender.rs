@@ -224,16 +224,21 @@ impl Sender {
                 )),
             };
         }
-        let Some(evaluator) = &route.response_evaluator else {
+        let wants_reply = self.completer.forwards_replies();
+        if route.response_evaluator.is_none() && !wants_reply {
             let response = self.exchange(target, messages, BodyLimit::IGNORED).await?;
             return if response.head.status.is_success() {
                 Ok(Answer::All(Outcome::Accepted))
             } else {
                 Err(self.refusal(&response, None))
             };
-        };
+        }
         let limit = BodyLimit {
-            bytes: MAX_OUTCOME_BYTES,
+            bytes: if wants_reply {
+                route.max_message_bytes
+            } else {
+                MAX_OUTCOME_BYTES
+            },
             time: self.client.server.request_timeout,
             may_be_quoted: true,
         };
@@ -241,11 +246,27 @@ impl Sender {
         let status = response.head.status;
         if !matches!(response.body_result, Some(Ok(()))) {
             return Err(if status.is_success() {
-                unread(&response)
+                unread(&response, wants_reply)
             } else {
                 self.refusal(&response, None)
             });
         }
+        let success = |response: Response| {
+            Answer::All(if wants_reply && status.is_success() {
+                Outcome::Reply(Box::new(Reply {
+                    content_type: headers::content_type(&response.head.headers),
+                    payload: response.body.into(),
+                    ..Reply::default()
+                }))
+            } else {
+                Outcome::Accepted
+            })
+        };
+        let evaluator = match &route.response_evaluator {
+            Some(evaluator) => evaluator,
+            None if status.is_success() => return Ok(success(response)),
+            None => return Err(self.refusal(&response, None)),
+        };
         let results = evaluator.evaluate(status.as_u16(), &response.body, messages.len());
         let is_unchanged =
             |result: &ResponseStatus| result.code == status && result.error.is_empty();
@@ -256,7 +277,10 @@ impl Sender {
             (result.code >= 300).then(|| self.refusal(&response, Some(result)))
         };
         match &results[..] {
-            [result] => failure(result).map_or(Ok(Answer::All(Outcome::Accepted)), Err),
+            [result] => match failure(result) {
+                None => Ok(success(response)),
+                Some(failure) => Err(failure),
+            },
             results => Ok(Answer::Each(results.iter().map(failure).collect())),
         }
     }
@@ -355,9 +379,13 @@ impl Sender {
     }
 }
 
-/// Describes a successful response whose body `to.outcome` cannot read to its end.
-fn unread(response: &Response) -> Box<Failure> {
+/// Describes a successful response whose body `reply.to` or `to.outcome` cannot read to its end.
+fn unread(response: &Response, wants_reply: bool) -> Box<Failure> {
     let mut failure = match &response.body_result {
+        Some(Err(error @ BodyError::TooLarge(_))) if wants_reply => {
+            let reason = format!("the response cannot continue as a message: {error}");
+            return Failure::new(Outcome::Refused(Refusal::TooLarge), reason);
+        }
         Some(Err(error @ BodyError::TooLarge(_))) => {
             let reason = format!("`to.outcome` cannot read the response: {error}");
             return Failure::new(Outcome::Uncertain, reason);

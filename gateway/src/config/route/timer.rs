@@ -1,0 +1,27 @@
+//! Reads `from = { every = DURATION }`.
+
+use std::time::Duration;
+
+use weida_engine::WEIDA;
+use weida_engine::adapter::SourceCaps;
+use weida_engine::config::{Diagnostics, Section};
+
+use super::Timer;
+
+/// Returns the period of the timer of `route`, unless it is invalid.
+pub(super) fn read(route: &Section, out: &mut Diagnostics) -> Option<Duration> {
+    let section = route.section("from");
+    let mut reader = section.reader();
+    let timer = reader.read::<Timer>(out);
+    reader.finish(out);
+    Some(timer?.every?.get())
+}
+
+pub(super) fn source_caps() -> SourceCaps {
+    SourceCaps {
+        outage_note: Some("each tick is retried until the next one is due, and then expires"),
+        can_retain_undeliverable: false,
+        buffer: (16, 1 << 20),
+        ..SourceCaps::new(&WEIDA)
+    }
+}

@@ -1,0 +1,139 @@
+//! Sends the replies of a route's destination on as messages, for `reply.to`.
+//!
+//! A delivery stays pending until the second route has released its reply. The first route has one
+//! delivery per key in flight, so the replies of a key keep their order.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use weida_engine::engine::{Call, DeliveryId, RouteEnds};
+use weida_engine::message::fields::CORRELATION;
+use weida_engine::message::reserved::PEER_NAME_HEADER;
+use weida_engine::{AckAction, Completer, Envelope, Outcome, Reason, Refusal, Reply};
+
+/// How often calls are checked for their timeout.
+const TIMEOUT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The route that carries the replies of another one.
+#[derive(Debug)]
+pub(super) struct ReplyRoute {
+    pub(super) ends: RouteEnds,
+    /// How long a call waits for its reply, unless the sink bounds that itself.
+    pub(super) timeout: Option<Duration>,
+    pub(super) max_bytes: usize,
+}
+
+/// Forwards the replies among `calls`, and fails each call that gets none in time.
+pub(super) async fn forward(
+    mut calls: mpsc::UnboundedReceiver<Call>,
+    route: &ArcSwapOption<ReplyRoute>,
+) {
+    let mut unanswered = BTreeMap::<DeliveryId, (Completer, Instant)>::new();
+    let mut answered = HashSet::new();
+    let mut forwarding = FuturesUnordered::new();
+    let mut checks = interval(TIMEOUT_INTERVAL);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            call = calls.recv() => {
+                let Some(Call { id, completer, replied }) = call else { return };
+                let Some(route) = route.load_full() else { continue };
+                if let Some((request, reply)) = replied {
+                    unanswered.remove(&id);
+                    // Only the first of several responders counts.
+                    if answered.insert(id) {
+                        let message = to_message(&request, *reply);
+                        forwarding.push(send(route, message, completer, id));
+                    }
+                } else if let Some(timeout) = route.timeout {
+                    unanswered.insert(id, (completer, Instant::now() + timeout));
+                }
+            }
+            Some(id) = forwarding.next() => drop(answered.remove(&id)),
+            _ = checks.tick(), if !unanswered.is_empty() => {
+                let now = Instant::now();
+                unanswered.retain(|id, (completer, deadline)| {
+                    if *deadline <= now {
+                        let remedy = "Check the responder, or raise the route's `attempt_timeout`.";
+                        let reason = Reason::advised("the destination did not reply in time", remedy);
+                        completer.fail(*id, Outcome::Uncertain, reason);
+                    }
+                    completer.is_pending(*id)
+                });
+            }
+        }
+    }
+}
+
+/// Returns the message that `reply` continues as. It has nothing of the reply but its body and type,
+/// so that a responder cannot claim to be another sender.
+fn to_message(request: &Envelope, reply: Reply) -> Envelope {
+    let mut message = Envelope {
+        content_type: reply.content_type,
+        trace: request.trace.clone(),
+        session: request.session.clone(),
+        peer: request.peer,
+        stored_peer_id: request.stored_peer_id.clone(),
+        via: request.via.clone(),
+        ordering_key: request.ordering_key.clone(),
+        ..Envelope::new(request.topic.clone(), reply.payload, Instant::now())
+    };
+    let kept = [
+        (PEER_NAME_HEADER, request.peer_name()),
+        (CORRELATION, request.headers.get(CORRELATION)),
+    ];
+    for (name, value) in kept {
+        // Both had room in the request.
+        let _: Option<Result<(), _>> = value.map(|value| message.headers.push(name, value));
+    }
+    message
+}
+
+/// Sends `message`, and then completes the delivery `id` that it answers.
+async fn send(
+    route: Arc<ReplyRoute>,
+    message: Envelope,
+    completer: Completer,
+    id: DeliveryId,
+) -> DeliveryId {
+    let size = message.payload.len();
+    if size > route.max_bytes {
+        let limit = route.max_bytes;
+        let reason = format!("the reply has {size} bytes; `max_message_bytes` is {limit}");
+        completer.fail(id, Outcome::Refused(Refusal::TooLarge), reason);
+        return id;
+    }
+    let mut source = route.ends.source();
+    let mut acks = Vec::new();
+    if size == 0 {
+        source.discard(0, &Outcome::Filtered);
+    } else {
+        source.push(Some(0), message);
+    }
+    while source.outstanding() > 0 {
+        source.acks(&mut acks).await;
+    }
+    match acks.pop().map(|ack| (ack.action, ack.outcome)) {
+        None | Some((AckAction::Acknowledge, _)) => completer.complete([(id, Outcome::Accepted)]),
+        Some((AckAction::Requeue, _)) => {
+            completer.fail(
+                id,
+                Outcome::Unavailable,
+                "the route of the replies has stopped",
+            );
+        }
+        Some((AckAction::Reject, outcome)) => {
+            completer.fail(
+                id,
+                outcome,
+                "the route of the replies has rejected the reply",
+            );
+        }
+    }
+    id
+}

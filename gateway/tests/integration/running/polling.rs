@@ -1,0 +1,189 @@
+//! Timers, and replies that continue as messages.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::thread;
+
+use parking_lot::Mutex;
+
+use crate::common::config::{diagnostics, load_with};
+use crate::common::running::{BlockingGateway, MQTT, wait_until};
+
+/// A web server that records the path and body of each request.
+#[derive(Clone)]
+struct Server {
+    address: SocketAddr,
+    requests: Arc<Mutex<Vec<(String, String)>>>,
+    /// The status and body of the answers to each path. Any other path gets an empty 200.
+    answers: Arc<Mutex<Vec<(&'static str, u16, &'static str)>>>,
+}
+
+impl Server {
+    fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = Self {
+            address: listener.local_addr().unwrap(),
+            requests: Arc::default(),
+            answers: Arc::default(),
+        };
+        let own = server.clone();
+        thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                own.serve(&stream);
+            }
+        });
+        server
+    }
+
+    fn serve(&self, mut stream: &TcpStream) -> Option<()> {
+        let mut reader = BufReader::new(stream);
+        let lines = reader.by_ref().lines().map_while(Result::ok);
+        let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+        let path = head.first()?.split(' ').nth(1)?;
+        let length = head.iter().find_map(|line| {
+            let line = line.to_ascii_lowercase();
+            line.strip_prefix("content-length: ")?.parse().ok()
+        });
+        let mut body = String::new();
+        reader
+            .take(length.unwrap_or(0))
+            .read_to_string(&mut body)
+            .ok()?;
+        let answers = self.answers.lock().clone();
+        let answer = answers.iter().rfind(|answer| answer.0 == path);
+        let (_, status, text) = answer.unwrap_or(&("", 200, ""));
+        self.requests.lock().push((path.to_owned(), body));
+        let length = text.len();
+        let head = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {length}");
+        write!(stream, "{head}\r\n\r\n{text}").ok()
+    }
+
+    fn answer(&self, path: &'static str, status: u16, body: &'static str) {
+        self.answers.lock().push((path, status, body));
+    }
+
+    fn bodies(&self, path: &str) -> Vec<String> {
+        let requests = self.requests.lock().clone().into_iter();
+        Vec::from_iter(
+            requests
+                .filter(|request| request.0 == path)
+                .map(|request| request.1),
+        )
+    }
+
+    fn config(&self, routes: &str) -> String {
+        format!(
+            "[[broker]]\nname = 'web'\nurl = 'http://{}'\n{routes}",
+            self.address
+        )
+    }
+}
+
+const POLL: &str = "
+[[route]]
+name = 'poll'
+from = { every = '200ms' }
+to = { broker = 'web', method = 'GET', path = '/api' }
+";
+
+#[test]
+fn failed_ticks_expire_and_only_successful_answers_become_messages() {
+    let server = Server::start();
+    server.answer("/api", 500, "sorry");
+    let routes = format!(
+        "{POLL}reply.to = {{ weida = '/lists' }}
+        [[route]]\nname = 'rows'\nfrom.weida = '/lists'\nsplit = 'json'
+        to = {{ broker = 'web', path = '/rows/{{topic}}' }}"
+    );
+    let gateway = BlockingGateway::run(&server.config(&routes));
+    let counter = |name: &str| gateway.get("routes/poll")[name].as_u64();
+    wait_until(|| counter("expired") >= Some(3) && !server.bodies("/api").is_empty());
+    server.answer("/api", 200, "[1, 2]");
+    wait_until(|| server.bodies("/rows/poll").len() >= 4);
+    assert_eq!(server.bodies("/rows/poll")[..4], ["1", "2", "1", "2"]);
+    assert_eq!(
+        (counter("spooled_bytes"), counter("dead_lettered")),
+        (Some(0), Some(0))
+    );
+}
+
+#[test]
+fn long_period_ticks_once_at_the_start_and_not_at_a_reload() {
+    let server = Server::start();
+    let daily = "[[route]]\nname = 'daily'\nfrom = { every = '365d' }
+        transform = '\"old\"'\nto = { broker = 'web', path = '/daily' }";
+    let gateway = BlockingGateway::run(&server.config(&format!("{POLL}{daily}")));
+    wait_until(|| !server.bodies("/daily").is_empty());
+    gateway.reload_with("old", "new");
+    let polls = server.bodies("/api").len();
+    wait_until(|| server.bodies("/api").len() > polls + 5);
+    assert_eq!(server.bodies("/daily"), ["old"]);
+}
+
+#[test]
+fn replies_wait_in_the_spool_without_repeating_their_calls() {
+    let server = Server::start();
+    server.answer("/score", 200, "7");
+    server.answer("/scores/t", 503, "");
+    let routes = "[[route]]\nname = 'score'\nfrom = { listener = 'mqtt', topic = '#' }
+        to = { broker = 'web', path = '/score' }
+        reply.to = { broker = 'web', path = '/scores/{topic}' }";
+    let mut gateway = BlockingGateway::run(&format!("{MQTT}{}", server.config(routes)));
+    let mut device = gateway.client("device");
+    for _ in 0..3 {
+        device.publish();
+        device.receive(0x40);
+    }
+    let counter = |gateway: &BlockingGateway, route: &str, name: &str| {
+        gateway.get(&format!("routes/{route}"))[name].as_u64()
+    };
+    wait_until(|| counter(&gateway, "score", "delivered") == Some(3));
+    gateway.stop();
+    server.answer("/scores/t", 200, "");
+    gateway.start();
+    wait_until(|| counter(&gateway, "score.reply", "delivered") == Some(3));
+    assert_eq!(server.bodies("/score").len(), 3);
+    assert!(server.bodies("/scores/t").iter().all(|body| body == "7"));
+}
+
+#[test]
+fn keys_that_cannot_work_are_refused_with_the_reason() {
+    const TABLES: &str = "broker = [
+        { name = 'web', url = 'http://localhost' }, { name = 'plant', url = 'mqtt://localhost' },
+        { name = 'log', url = 'kafka://localhost' }]\n[[route]]\nname = 'r'\n";
+    const TIMER: &str = "from = { every = '1s' }\n";
+    const WEB: &str = "to = { broker = 'web' }\n";
+    const REPLY: &str = "reply.to = { broker = 'plant' }\n";
+
+    let batch = "to = { broker = 'web', batch = {} }\n";
+    for (keys, reason) in [
+        (["from = { every = '50ms' }\n", WEB, ""], "100"),
+        (
+            ["from = { every = '1s', topic = 'a' }\n", WEB, ""],
+            "unknown key",
+        ),
+        ([TIMER, WEB, "overflow = 'spill'"], "the next tick"),
+        ([TIMER, WEB, "dead_letter.to = 'store'"], "the next tick"),
+        (
+            [TIMER, "to = { broker = 'log', topic = 'a' }\n", REPLY],
+            "does not reply",
+        ),
+        ([TIMER, batch, REPLY], "a batch has one reply"),
+        (
+            ["from = { weida = '/a', pattern = 'reply' }\n", WEB, REPLY],
+            "waits for each reply",
+        ),
+        (
+            ["from = { broker = 'plant', topic = 'a' }\n", WEB, REPLY],
+            "requests came from",
+        ),
+    ] {
+        let found = diagnostics(load_with(&format!("{TABLES}{}", keys.concat()), &[]));
+        let text = found.to_text(false);
+        assert!(
+            found.error_count() > 0 && text.contains(reason),
+            "{keys:?}: {text}"
+        );
+    }
+}
