@@ -51,7 +51,7 @@ pub async fn dial_link(host: &str, port: u16, link: &LinkSettings) -> Result<Soc
         Some(proxy) => proxy.tunnel(&url).await?,
         None => connect_tcp(&url.host, port).await?,
     };
-    Ok(socket.into())
+    Ok(Socket::from(socket).without_reset())
 }
 
 /// Connects to `url`, and performs the TLS and WebSocket handshakes that its scheme requires.

@@ -244,7 +244,7 @@ impl HttpClient {
             .call(request);
         let response = pin!(demand::in_request(response));
         // This is dropped before `response`, whose end makes hyper shut the socket down.
-        let mut unanswered = GiveUpOnDrop(Some(connection.clone()));
+        let mut unanswered = GiveUpOnDrop(Some(connection.clone()), self.options.http2);
         // The time starts with the connection, so that a slow dial counts as "not sent".
         let timeout = async {
             drop(connection.wait_for_connection_metadata().await);
@@ -423,13 +423,16 @@ fn progress(connection: &CaptureConnection) -> Option<Progress> {
 }
 
 /// Gives up the connection of a request that ends without a response, because the caller may send
-/// it again and continue with newer ones.
-struct GiveUpOnDrop(Option<CaptureConnection>);
+/// it again and continue with newer ones. The flag is whether other requests share the connection.
+struct GiveUpOnDrop(Option<CaptureConnection>, bool);
 
 impl Drop for GiveUpOnDrop {
     fn drop(&mut self) {
-        if let Some(progress) = self.0.as_ref().and_then(progress) {
-            progress.give_up();
+        match self.0.as_ref().and_then(progress) {
+            Some(progress) if self.1 => progress.give_up(),
+            // hyper would write the rest of the request before it drops the socket.
+            Some(progress) => progress.abort(),
+            None => {}
         }
     }
 }

@@ -31,6 +31,7 @@ struct Shared {
     flushed: Notify,
     is_finished: AtomicBool,
     is_given_up: AtomicBool,
+    is_aborted: AtomicBool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -124,6 +125,17 @@ impl Progress {
     /// dropped, if messages that it may still hold will be sent again.
     pub fn give_up(&self) {
         self.0.is_given_up.store(true, Ordering::Release);
+    }
+
+    /// Like [`give_up`](Self::give_up), and also fails the socket's writes. This is for an owner
+    /// that would finish writing before it drops the socket.
+    pub(crate) fn abort(&self) {
+        self.give_up();
+        self.0.is_aborted.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_aborted(&self) -> bool {
+        self.0.is_aborted.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_finished(&self) -> bool {

@@ -122,6 +122,13 @@ fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
 }
 
 impl Socket {
+    /// Makes the socket end in order, because its peer ignores data that arrives late.
+    #[must_use]
+    pub fn without_reset(self) -> Self {
+        set_linger(&self.stream, None);
+        self
+    }
+
     pub(crate) const fn progress(&self) -> &Progress {
         &self.progress
     }
@@ -129,6 +136,13 @@ impl Socket {
     /// Makes a flush after a large write wait until the bytes have left.
     pub(crate) const fn wait_in_flush(&mut self) {
         self.unflushed = Some(0);
+    }
+
+    fn check_aborted(&self) -> io::Result<()> {
+        if self.progress.is_aborted() {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(())
     }
 
     fn ends_in_order(&self) -> bool {
@@ -150,6 +164,7 @@ impl Socket {
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        self.check_aborted()?;
         self.user_timeout.poll(self.stream.as_fd(), cx);
         self.is_unanswered = true;
         let stream = Pin::new(&mut self.stream);
@@ -206,6 +221,7 @@ impl AsyncWrite for Socket {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        this.check_aborted()?;
         if let Some(MAX_UNSENT..) = this.unflushed {
             let sent = poll_sent(&this.stream, cx);
             this.set_write_blocked(sent.is_pending());
@@ -251,6 +267,14 @@ mod tests {
     #[tokio::test]
     async fn unanswered_socket_is_reset() {
         let (socket, peer) = after_request().await;
+        assert!(is_reset(socket, peer).await);
+    }
+
+    #[tokio::test]
+    async fn aborted_socket_writes_nothing_more() {
+        let (mut socket, peer) = after_request().await;
+        socket.progress().abort();
+        assert!(socket.write_u8(2).await.is_err() && socket.flush().await.is_err());
         assert!(is_reset(socket, peer).await);
     }
 

@@ -534,9 +534,11 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             close_reason.kind,
             DisconnectKind::Shutdown | DisconnectKind::Requested
         );
-        // The close stays orderly if the broker reacts to the DISCONNECT.
+        // Nobody sends the rest again, so a slow line must still deliver it.
         if !is_planned || self.session.outbox.on_wire() > 0 {
             progress.give_up();
+        } else {
+            progress.finish();
         }
         self.report_if_first(|first| first.disconnected(close_reason.kind));
         self.history.trial.disconnected(close_reason.kind);

@@ -101,7 +101,7 @@ impl TcpFallback {
                 sleep(LINGER).await;
             };
             tokio::select! {
-                _ = binding.serve_tunnel(weida_net::Socket::from(stream), address) => {}
+                _ = binding.serve_tunnel(weida_net::Socket::from(stream).without_reset(), address) => {}
                 () = lifetime => {}
                 () = evicted => {}
             }
