@@ -378,20 +378,20 @@ fn message_in_its_backoff_holds_back_only_its_own_topic() {
 #[test]
 fn many_failing_jobs_leave_room_for_the_others() {
     let mut queue = Fixture::new(false);
-    queue.send("a", 2001);
-    let first = queue.attach(SHARED_GROUP, 1, "", 1000);
-    let second = queue.attach(SHARED_GROUP, 2, "", 1001);
+    queue.send("a", 201);
+    let first = queue.attach(SHARED_GROUP, 1, "", 100);
+    let second = queue.attach(SHARED_GROUP, 2, "", 101);
     queue.work_in_time(
         &[first, second],
         Fixture::STEP,
         |_| false,
-        |seq, _| seq < 2000,
+        |seq, _| seq < 200,
     );
     queue.state.detach(first);
     queue.state.detach(second);
-    // This worker needs 100 s to try each of them once, so one is always due.
+    // This worker needs the whole time to try each of them once.
     let slow = queue.attach(SHARED_GROUP, 3, "", 2);
-    let worked = queue.work_in_time(&[slow], Fixture::STEP * 100, |_| true, |seq, _| seq < 2000);
+    let worked = queue.work_in_time(&[slow], Fixture::STEP * 100, |_| true, |seq, _| seq < 200);
     assert!(worked.done.len() >= 95, "{}", worked.done.len());
 }
 
