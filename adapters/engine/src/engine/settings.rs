@@ -322,10 +322,11 @@ pub enum Overflow {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Ordering {
-    /// Messages of one key keep their order if the sink preserves it.
+    /// Nothing beyond the default: the messages of a key are sent in order, and may be pipelined.
     #[default]
     None,
-    /// Messages of one key keep their order, at the cost of a round trip each if necessary.
+    /// Where the destination could reorder them, each message waits for the confirmation of the
+    /// previous one of its key. That costs a round trip per message.
     PerKey,
     /// Like `per-key`, with one key for all messages.
     Total,

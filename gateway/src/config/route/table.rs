@@ -67,8 +67,9 @@ pub struct RouteOptions {
     /// counts as filtered, or is dead-lettered if it matches no binding of an exchange. At a path
     /// that only routes can read, it is dead-lettered if it came from a queue, and otherwise filtered.
     pub on_unroutable: Option<Unroutable>,
-    /// The scope within which messages stay in order, even if the destination does not preserve
-    /// order.
+    /// Stricter ordering than the default. Messages of one topic or `ordering_key` stay in order
+    /// without this key. Set it for a destination that can reorder the messages in flight, such as
+    /// a replicated JetStream stream when its leader changes, or to order all topics together.
     pub ordering: Ordering,
     /// A template for the ordering key, such as `"{1}"` or `"{json.id}"`. Messages with the same
     /// key stay in order. The default is the message group if the source has one, or the topic
