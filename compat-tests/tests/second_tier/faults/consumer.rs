@@ -56,6 +56,8 @@ pub(crate) enum Consumer {
     Table(Psql, &'static str, Arc<AtomicU64>),
     /// An HTTP server.
     Http(SocketAddr),
+    /// An HTTP server that answers with the body of the request, and records nothing.
+    Echo(SocketAddr),
 }
 
 impl Consumer {
@@ -78,6 +80,7 @@ impl Consumer {
                 Self::Link(listener, address) => link(*listener, address, flows).await,
                 Self::Pull(address, tls, path) => pull(*address, tls, path, flows, stop).await,
                 Self::Http(address) => crate::faults::http::serve(*address, flows).await,
+                Self::Echo(address) => crate::faults::http::echo(*address).await,
                 Self::Kafka(client, topic) => {
                     crate::faults::kafka::consume(client, topic, flows).await
                 }

@@ -1,8 +1,10 @@
 //! The HTTP producer and consumer of the fault tests.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http_body_util::{BodyExt, Empty, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -45,6 +47,47 @@ pub(crate) async fn post(listener: SocketAddr, path: &str, flow: &MessageSeries)
             flow.acknowledge();
         }
         burst = next_burst(flow).await;
+    }
+}
+
+/// Answers each `GET` with the next message of `flow`.
+pub(crate) async fn answer_polls(address: SocketAddr, flow: &MessageSeries) -> TestResult {
+    let listener = TcpListener::bind(address).await?;
+    let service = service_fn(|request: Request<Incoming>| {
+        let mut payload = String::new();
+        if request.method() == Method::GET {
+            payload = flow.unacknowledged(1).concat();
+            flow.acknowledge();
+        }
+        std::future::ready(Ok::<_, Infallible>(Response::new(Full::<Bytes>::from(
+            payload,
+        ))))
+    });
+    let http = hyper::server::conn::http1::Builder::new();
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => {
+                connections.push(http.serve_connection(TokioIo::new(accepted?.0), service));
+            }
+            Some(_) = connections.next() => {}
+        }
+    }
+}
+
+/// Answers each request with its own body.
+pub(crate) async fn echo(address: SocketAddr) -> TestResult {
+    let listener = TcpListener::bind(address).await?;
+    let service = service_fn(|request: Request<Incoming>| async {
+        let payload = request.into_body().collect().await?.to_bytes();
+        Ok::<_, hyper::Error>(Response::new(Full::new(payload)))
+    });
+    let mut connections = JoinSet::new();
+    loop {
+        let stream = TokioIo::new(listener.accept().await?.0);
+        while connections.try_join_next().is_some() {}
+        connections
+            .spawn(hyper::server::conn::http1::Builder::new().serve_connection(stream, service));
     }
 }
 

@@ -2,6 +2,8 @@
 //! at-least-once pair has two routes: one with `overflow = "spill"`, and one with the default.
 //! A route from MQTT spools by default, so its pair has a third with `overflow = "block"`.
 //! Each source and each destination also has a flow through a weida path, whose name ends in `path`.
+//! A flow whose name ends in `reply` calls a service and sends its answers on, and one from `timer`
+//! polls a server.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -84,6 +86,9 @@ const DESTINATIONS: &[(&str, &str)] = &[
     ("kafka", "broker = 'kafka', topic = 'results'"),
 ];
 
+/// The `to` table of the service that answers each message with its payload.
+const ECHO: &str = "broker = 'echo'";
+
 /// Kafka, and further brokers for protocols that the others cover; those ending in 5 speak MQTT 5.
 /// They have a test of their own, so that neither test overloads a small machine.
 const FURTHER_BROKERS: &[&str] = &["artemis", "qpid", "artemis5", "rabbit5", "kafka"];
@@ -157,6 +162,8 @@ struct Route {
     spills: bool,
     /// Whether this stands for two routes, which meet at a path.
     has_path: bool,
+    /// The `to` table of the server whose replies go to `to`, if there is one.
+    calls: Option<&'static str>,
     has_wide_filter: bool,
     tuning: &'static str,
     /// How often the route has been renamed. Its ID, its flow and its ends keep `name`.
@@ -196,7 +203,9 @@ impl EditableRoutes {
                      from = {{ {from} }}\nto = {{ {to} }}\n{overflow}\n{tuning}\n"
                 )
             };
-            let tables = if route.has_path {
+            let tables = if let Some(server) = route.calls {
+                table("", &from, server) + &format!("reply.to = {{ {to} }}\n")
+            } else if route.has_path {
                 table("", &from, "weida = '/via/NAME'")
                     + &table("_reader", "weida = '/via/NAME', pattern = 'subscribe'", to)
             } else {
@@ -269,22 +278,27 @@ impl EditableRoutes {
 
 /// Returns the name of a route's flow, which a rename does not change.
 pub(crate) fn flow_name(route: &str) -> &str {
-    route.split_once('_').map_or(route, |(flow, _)| flow)
+    route.split_once(['_', '.']).map_or(route, |(flow, _)| flow)
 }
 
 impl Route {
     fn is_at_most_once(&self) -> bool {
-        AT_MOST_ONCE.contains(&self.source) || AT_MOST_ONCE.contains(&self.destination)
+        self.source == "timer"
+            || AT_MOST_ONCE.contains(&self.source)
+            || AT_MOST_ONCE.contains(&self.destination)
     }
 
     fn flow(&self) -> MessageSeries {
         let guarantee = match (self.source, self.destination) {
+            // An answer is lost only with its connection, since the next call gets another one.
+            ("timer", _) if !AT_MOST_ONCE.contains(&self.destination) => Guarantee::WhileSubscribed,
             _ if self.is_at_most_once() && !self.spills => Guarantee::AtMostOnce,
             // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
             ("mosquitto", _) if self.is_removable => Guarantee::WhileSubscribed,
             ("listener" | "mosquitto" | "post" | "artemis5" | "rabbit5", "clean") => {
                 Guarantee::WhileSubscribed
             }
+            (_, "clean") if self.calls.is_some() => Guarantee::WhileSubscribed,
             _ => Guarantee::AtLeastOnce,
         };
         let mut flow = MessageSeries::new(&self.name, guarantee);
@@ -305,6 +319,9 @@ impl Route {
             .into();
         if self.source == "feed" {
             flow.path.insert(1, "hub".to_owned());
+        }
+        if self.calls == Some(ECHO) {
+            flow.path.insert(1, "echo".to_owned());
         }
         flow
     }
@@ -327,20 +344,21 @@ fn is_qos_0_pair(source: &str, destination: &str) -> bool {
     let index = DESTINATIONS
         .iter()
         .position(|(name, _)| *name == destination);
-    let has_turn = index.is_some_and(|index| QOS_0_SOURCES[index % QOS_0_SOURCES.len()] == source);
+    let is_its_turn =
+        index.is_some_and(|index| QOS_0_SOURCES[index % QOS_0_SOURCES.len()] == source);
     let keeps_messages = !AT_MOST_ONCE.contains(&destination) && destination != "clean";
     let has_broker = !FURTHER_BROKERS.contains(&destination) || destination == "kafka" && is_long();
-    QOS_0_SOURCES.contains(&source) && keeps_messages && has_broker && (has_turn || is_long())
+    QOS_0_SOURCES.contains(&source) && keeps_messages && has_broker && (is_its_turn || is_long())
 }
 
-/// Returns whether a pair also meets at a path. Unless `WEIDA_LONG` is set, the sources take turns at
-/// the destinations.
-fn has_turn_at_path(source: &str, destination: &str) -> bool {
+/// Returns whether a pair meets if the sources take turns at the destinations, from the source at the
+/// index `first` on.
+fn has_turn(source: &str, destination: &str, first: usize) -> bool {
     let is_main = |name: &&str| !FURTHER_BROKERS.contains(name);
     let sources = SOURCES.iter().map(|(name, _)| *name).filter(is_main);
     let destinations = DESTINATIONS.iter().map(|(name, _)| *name);
-    let mut turns = sources.cycle().zip(destinations);
-    is_long() || turns.any(|turn| turn == (source, destination))
+    let mut turns = sources.cycle().skip(first).zip(destinations);
+    turns.any(|turn| turn == (source, destination))
 }
 
 /// Returns the name of the hub's path for a route from `feed`. A hub admits 32 routes of one site
@@ -380,6 +398,7 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
                 to: to.replace("HUB", hub).replace("PEER", peer),
                 spills: kind == "spill",
                 has_path: kind == "path",
+                calls: (kind == "reply").then_some(ECHO),
                 has_wide_filter: false,
                 tuning: "",
                 renames: 0,
@@ -390,8 +409,20 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
                 routes.push(route("spill"));
                 continue;
             }
-            if selection == Selection::Main && has_turn_at_path(source, destination) {
+            if selection == Selection::Main && (is_long() || has_turn(source, destination, 0)) {
                 routes.push(route("path"));
+            }
+            if selection == Selection::Main && has_turn(source, destination, 1) {
+                routes.push(route("reply"));
+            }
+            if selection == Selection::Main && *source == "listener" {
+                routes.push(Route {
+                    name: format!("timer-{destination}-reply"),
+                    source: "timer",
+                    from: "every = '1s'".to_owned(),
+                    calls: Some("broker = 'NAME', method = 'GET'"),
+                    ..route("reply")
+                });
             }
             let first = route("default");
             if !first.is_at_most_once() {
@@ -660,7 +691,13 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
          {branch_tables}"
     ));
     let routes = all_routes(&hub_url, &peer_url, selection);
-    let mut zmq_sources = String::new();
+    let mut own_brokers = String::new();
+    if selection == Selection::Main {
+        let address = free_address();
+        let proxy = deployment.tcp_proxy("echo", address).await;
+        own_brokers += &format!("{{ name = 'echo', url = 'http://{proxy}' }},\n");
+        deployment.spawn_gateway_consumer("echo", Consumer::Echo(address));
+    }
     let mut lines = ClientLines::new(selection);
     for route in &routes {
         let name = &route.name;
@@ -706,11 +743,16 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
             "zmq" => {
                 let address = free_address();
                 let line = lines.tcp(&mut deployment, "zmq-in", address).await;
-                zmq_sources += &format!(
+                own_brokers += &format!(
                     "{{ name = '{name}', protocol = 'zmq', pattern = 'pull', \
                      url = 'tcp://{line}' }},\n"
                 );
                 Producer::ZmqPush(address)
+            }
+            "timer" => {
+                let address = free_address();
+                own_brokers += &format!("{{ name = '{name}', url = 'http://{address}' }},\n");
+                Producer::Polled(address)
             }
             source => panic!("source {source} has no producer"),
         };
@@ -776,7 +818,7 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
            {{ name = 'zmq', protocol = 'zmq', pattern = 'push', url = 'tcp://{to_zmq}' }},
            {{ name = 'webhook', url = 'http://{to_webhook}' }},
            {further_brokers}
-           {zmq_sources}
+           {own_brokers}
          ]
          [gateway]
          data_dir = 'data'\n"

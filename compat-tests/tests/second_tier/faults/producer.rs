@@ -63,6 +63,8 @@ pub(crate) enum Producer {
     Kafka(weida_compat_tests::peers::kafka::Client, String),
     /// An HTTP client that posts to a path.
     Http(SocketAddr, String),
+    /// An HTTP server that a timer polls.
+    Polled(SocketAddr),
 }
 
 impl Producer {
@@ -92,6 +94,7 @@ impl Producer {
             }
             Self::Link(listener, address, login) => link(*listener, address, *login, flow).await,
             Self::Http(listener, path) => crate::faults::http::post(*listener, path, flow).await,
+            Self::Polled(address) => crate::faults::http::answer_polls(*address, flow).await,
             Self::Kafka(client, topic) => crate::faults::kafka::produce(client, topic, flow).await,
             Self::Push(url) => push(url, flow).await,
             Self::Request(url) => request(url, flow, flows).await,
