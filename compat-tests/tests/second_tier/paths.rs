@@ -147,6 +147,7 @@ async fn recipes_of_the_cookbook() {
         "elasticsearch",
         "weida://",
         "descriptor_file",
+        "reply.to",
     ];
     let page = include_str!("../../../docs/cookbook.md");
     let blocks = page

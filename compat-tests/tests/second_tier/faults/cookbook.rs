@@ -254,6 +254,15 @@ impl Recipe {
                 reading("mosquitto"),
                 Consumer::Http(address_of("hook")),
             ),
+            "Publish the answers of a service" => {
+                let service = Consumer::Echo(address_of("service"));
+                deployment.spawn_gateway_consumer("service", service);
+                (
+                    flow(AtLeastOnce),
+                    reading("mosquitto"),
+                    Consumer::MqttSession(address_of("mosquitto"), "scores/7/temp"),
+                )
+            }
             "Publish to MQTT over HTTP" => {
                 add_user(gateway).await;
                 (
@@ -279,6 +288,7 @@ impl Recipe {
             | "Inspect and replay dead letters"
             | "Store messages from AMQP 1.0 clients in a NATS stream"
             | "Publish to MQTT over HTTP"
+            | "Publish the answers of a service"
             | SITE_COMMANDS => deployment.spawn_broker_consumer("broker", consumer),
             _ => deployment.spawn_gateway_consumer("consumer", consumer),
         }
@@ -341,7 +351,12 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| !text.contains("#[tokio::main]"))
         // `compat-tests/tests/second_tier/http.rs` runs these.
         .filter(|text| {
-            let hosts = ["influxdb.example", "elasticsearch.example", "proxy.example"];
+            let hosts = [
+                "influxdb.example",
+                "elasticsearch.example",
+                "proxy.example",
+                "weather.example",
+            ];
             !hosts.iter().any(|host| text.contains(host))
         })
     {

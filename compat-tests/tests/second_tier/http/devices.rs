@@ -3,6 +3,7 @@
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use weida_testkit::raw_mqtt::Client;
 
 use crate::http::harness::{Folder, TIMEOUT, recipe, serve};
 use crate::http::influxdb::Plant;
@@ -140,4 +141,29 @@ async fn zigbee_devices_may_give_a_field_different_types() {
     plant.mosquitto.publish(readings).await;
     assert_eq!(plant.row("SELECT state_bool FROM fridge").await[1], true);
     assert_eq!(plant.row("SELECT state_bool FROM washer").await[1], false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn web_api_is_polled_into_mqtt() {
+    let (api, _server) = serve(None, |request| {
+        (200, format!("{} {}", request.method(), request.uri()))
+    })
+    .await;
+    let folder = Folder::new();
+    let mosquitto = folder.mosquitto("").await;
+    let mut display = Client::connect(mosquitto.address.port(), "display").await;
+    display.subscribe("weather/#").await;
+    let changes = [
+        ("mqtt://localhost", &*mosquitto.url()),
+        ("https://weather.example", &format!("http://{api}")),
+        ("\"1m\"", "\"200ms\""),
+    ];
+    let config = recipe("Poll a web API into MQTT", &changes);
+    let _gateway = folder.gateway(&config, &[]).await;
+    for _ in 0..2 {
+        assert_eq!(
+            display.acknowledge_next("weather/now").await,
+            "GET /current"
+        );
+    }
 }

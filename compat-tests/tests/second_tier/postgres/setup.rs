@@ -4,6 +4,7 @@ use weida_compat_tests::peers::postgres::{Postgres, broker_table};
 use weida_testkit::{GatewayBuilder, TestCa, free_address, free_port, mosquitto};
 
 use super::fixture::{builder, expect_rows, follow, recipe, routes, send};
+use crate::http::harness::serve;
 
 /// Returns the errors of a `check --connect` that must fail.
 fn errors(gateway: &GatewayBuilder) -> String {
@@ -111,6 +112,18 @@ async fn guide_and_recipes_store_a_reading() {
         send(port, topic, &[r#"{"device": "7", "temp": 21.5}"#]).await;
         expect_rows(&db, query, &["21.5"]).await;
     }
+}
+
+#[tokio::test]
+async fn recipe_stores_each_element_of_a_polled_list() {
+    let db = Postgres::start("ALTER DEFAULT PRIVILEGES REVOKE ALL ON TABLES FROM gateway").await;
+    let list = r#"{"stations": [{"id": "a", "temp": 21.5}, {"id": "b", "temp": 3}]}"#;
+    let (api, _server) = serve(None, move |_| (200, list.to_owned())).await;
+    let config = follow(recipe("Poll a list into PostgreSQL"), &db).await;
+    let config = config.replace("https://weather.example", &format!("http://{api}"));
+    let _running = builder(&config).start().await;
+    let query = "SELECT DISTINCT station, temp FROM stations ORDER BY station";
+    expect_rows(&db, query, &["a|21.5", "b|3"]).await;
 }
 
 #[test]
