@@ -372,6 +372,7 @@ impl RouteHandle {
                 ticks_at_start: period > timer::LONGEST_FIRST_WAIT && !self.config.filters(),
                 topic: Topic::new(self.config.source.syntax, self.name().as_str()),
                 ends: self.ends.clone(),
+                clock: timer::system_clock,
             }));
         // Calls from before a reload may still be open, so a route that is gone stays here.
         if let Some(route) = reply_route {

@@ -1,5 +1,6 @@
 //! Tests of spools and dead letters, through a route's handles.
 
+mod calls;
 mod expressions;
 mod moves;
 mod report;
@@ -12,8 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::{
-    AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, GatewaySettings,
-    GraphNode, Instance, InstanceCaps, SinkCaps, SourceCaps, Task,
+    AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange,
+    GatewaySettings, GraphNode, Instance, InstanceCaps, SinkCaps, SourceCaps, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::{Adapter, ComponentContext, SourceMode};
@@ -47,6 +48,9 @@ pub(crate) struct TestSource {
 #[derive(Debug, Clone, PartialEq, serde::Deserialize, schemars::JsonSchema)]
 pub(crate) struct TestSink {
     topic: Option<String>,
+    /// Whether the destination takes requests.
+    #[serde(default)]
+    replies: bool,
 }
 
 impl Adapter for TestBroker {
@@ -81,6 +85,14 @@ impl Adapter for TestBroker {
             dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
             node: GraphNode::Broker("a".into()),
             ..SourceCaps::new(&WEIDA)
+        }
+    }
+
+    fn sink_exchange(sink: &TestSink, _: &EndContext<'_, Self>) -> Exchange {
+        if sink.replies {
+            Exchange::Request
+        } else {
+            Exchange::OneWay
         }
     }
 

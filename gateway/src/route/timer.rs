@@ -22,6 +22,8 @@ pub(super) struct Timer {
     pub(super) ticks_at_start: bool,
     pub(super) topic: Topic,
     pub(super) ends: RouteEnds,
+    /// Returns the time since the Unix epoch.
+    pub(super) clock: fn() -> Duration,
 }
 
 /// Finds the multiples of a period in readings of the system clock.
@@ -52,7 +54,7 @@ impl Schedule {
     }
 }
 
-fn unix_time() -> Duration {
+pub(super) fn system_clock() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
@@ -72,18 +74,18 @@ pub(super) async fn run(mut timers: watch::Receiver<Option<Timer>>) {
             let is_new = state.is_none();
             let (schedule, source) = state.get_or_insert_with(|| {
                 (
-                    Schedule::new(timer.period, unix_time()),
+                    Schedule::new(timer.period, (timer.clock)()),
                     timer.ends.source(),
                 )
             });
             if schedule.period != timer.period {
-                *schedule = Schedule::new(timer.period, unix_time());
+                *schedule = Schedule::new(timer.period, (timer.clock)());
             }
             if is_new && timer.ticks_at_start {
                 tick(timer, source);
             }
             loop {
-                let now = unix_time();
+                let now = (timer.clock)();
                 if schedule.is_due(now) {
                     tick(timer, source);
                 }
@@ -115,7 +117,7 @@ fn tick(timer: &Timer, source: &mut SourceHandle) {
     *source = timer.ends.source();
     let mut envelope = Envelope::new(timer.topic.clone(), Bytes::new(), Instant::now());
     envelope.source_mode = SourceMode::Redelivers;
-    envelope.arrival = u64::try_from(unix_time().as_nanos())
+    envelope.arrival = u64::try_from((timer.clock)().as_nanos())
         .ok()
         .and_then(|nanos| nanos.try_into().ok());
     source.push(Some(0), envelope);
