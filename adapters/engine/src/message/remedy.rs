@@ -50,9 +50,9 @@ pub const RAISE_TIMEOUT: &str = "Restore or speed up the destination. If older m
 pub const CORRECT_EXPRESSION: &str = "Correct the expression, or exclude such messages with `when`. \
                                       `weida-gateway tap {route}` shows them.";
 /// A route has to read a payload that is compressed.
-pub const SEND_UNCOMPRESSED: &str = "The gateway does not decompress payloads. Turn off \
-                                     compression at the sender, or forward such messages on a \
-                                     route that does not read them.";
+pub const SEND_UNCOMPRESSED: &str = "A route cannot read a compressed payload. Turn off \
+                                     compression at the sender. An HTTP listener decompresses \
+                                     gzip or deflate if the request's `Content-Encoding` names it.";
 /// A template gives no valid name for a message.
 pub const CORRECT_TEMPLATE: &str = "Give the route a template that suits these messages, or exclude \
                                     them with `when`. `weida-gateway tap {route}` shows them.";
