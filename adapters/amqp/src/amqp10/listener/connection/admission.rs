@@ -98,6 +98,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             session: Arc::new(session),
             permissions: identity.permissions,
             metrics: Arc::clone(&self.shared.metrics),
+            cx: self.shared.cx.clone(),
         }));
     }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{Ack, AckAction, AckTag, ComponentContext, RouteTableError};
-use weida_engine::{DropCause, Outcome, SessionRef, SourceHandle};
+use weida_engine::{DropCause, Outcome, Rejection, SessionRef, SourceHandle};
 
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::config::listener::{Body, IngressRoute};
@@ -52,6 +52,22 @@ pub(crate) struct SenderInfo {
     pub(crate) session: Arc<SessionRef>,
     pub(crate) permissions: Permissions,
     pub(crate) metrics: Arc<ListenerMetrics>,
+    pub(crate) cx: ComponentContext,
+}
+
+impl SenderInfo {
+    /// Records for the admin API that the ACL has denied a message on `topic`.
+    fn record_denial(&self, topic: &str) {
+        let session = &self.session;
+        let cause = RefusedCause::NotAuthorized;
+        self.cx.record_rejection(&Rejection {
+            principal: session.principal.as_ref().map(ToString::to_string),
+            client_id: Some(session.client_id.to_string()),
+            address: session.address.clone(),
+            name: Some(topic.to_owned()),
+            ..Rejection::new(&session.listener, RefusedOp::Publish, cause.as_str())
+        });
+    }
 }
 
 /// A delivery that can be settled.
@@ -74,6 +90,8 @@ pub(crate) struct IncomingLinks {
     settled: VecDeque<Settlement>,
     acks: Vec<Ack>,
     next_tag: AckTag,
+    /// Whether the ACL has denied a message. Later ones are only counted.
+    was_denied: bool,
 }
 
 /// The messages of one link in one route.
@@ -106,6 +124,7 @@ impl IncomingLinks {
             settled: VecDeque::new(),
             acks: Vec::new(),
             next_tag: 0,
+            was_denied: false,
         }
     }
 
@@ -177,6 +196,9 @@ impl IncomingLinks {
             let outcome = Outcome::Dropped(DropCause::NotAuthorized);
             entry.source.discard(envelope.payload.len(), &outcome);
             metrics.count_rejection(RefusedOp::Publish, RefusedCause::NotAuthorized);
+            if !std::mem::replace(&mut self.was_denied, true) {
+                self.sender.record_denial(envelope.topic.as_str());
+            }
             return self.settled.push_back(Settlement {
                 link: key.0,
                 delivery,
