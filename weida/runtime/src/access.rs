@@ -44,6 +44,9 @@ pub trait AccessPolicy: Send + Sync + 'static {
     /// Reports an operation at a path that is not visible, if no endpoint gets to see it.
     fn on_denied(&self, denied: &DeniedAccess<'_>);
 
+    /// Reports a message or request at a visible path where no endpoint of its pattern takes it.
+    fn on_unserved(&self, _connection: &AcceptedConnection, _path: &str) {}
+
     /// Reports that a peer was refused or disconnected at a limit, with a description for operators.
     fn on_limit(&self, _description: &'static str) {}
 }
@@ -211,6 +214,14 @@ impl AcceptedConnection {
 
     pub(crate) fn report_limit(&self, description: &'static str) {
         self.0.binding.policy.on_limit(description);
+    }
+
+    /// Reports that no endpoint takes a transfer at `path`, unless the path is hidden.
+    pub(crate) fn report_unserved(&self, path: &str) {
+        let policy = &self.0.binding.policy;
+        if policy.is_visible(self.peer(), path) {
+            policy.on_unserved(self, path);
+        }
     }
 
     pub(crate) fn is_closed_locally(&self) -> bool {

@@ -31,6 +31,7 @@ use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{BoxFuture, ComponentContext, Principal, SessionRef};
 use weida_net::accept::wait_for_turn;
 
+use crate::errors::PATH_NOT_SERVED;
 use crate::link;
 use crate::listener::acl::ListenerAcl;
 use crate::windows::KeyWindows;
@@ -259,6 +260,13 @@ impl AccessPolicy for ListenerAccess {
     fn on_limit(&self, description: &'static str) {
         self.admission
             .record_refusal(LimitReached::Fixed(description));
+    }
+
+    fn on_unserved(&self, connection: &AcceptedConnection, path: &str) {
+        let principal = super::acl::Principal::of(connection.peer());
+        let peer = self.acl.peer(principal, Some(connection.remote_address()));
+        let reason = Some(PATH_NOT_SERVED);
+        peer.record_refusal(RefusedOp::Publish, RefusedCause::BadName, path, reason);
     }
 
     fn on_denied(&self, denied: &DeniedAccess<'_>) {

@@ -23,7 +23,7 @@ use weida_engine::access::acl::{AclClient, AclRule, Coverage, Pattern, Permissio
 use weida_engine::access::auth::Identity;
 use weida_engine::config::NamedPeer;
 use weida_engine::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
-use weida_engine::{Rejection, RouteTable, Untrusted};
+use weida_engine::{Reason, Rejection, RouteTable, Untrusted};
 
 use crate::errors::{MAX_REFUSED_PAUSE, OWN_KEY_REJECTED, PEER_KEY_REJECTED};
 use crate::metrics::FailedHandshakes;
@@ -233,7 +233,7 @@ impl ListenerAcl {
         let principal = Principal::of(meta.peer.as_ref());
         let allowed = self.allows(RefusedOp::Publish, principal, path);
         if !allowed {
-            let address = transfer.remote_address().map(|address| address.to_string());
+            let address = transfer.remote_address();
             self.record_denial(RefusedOp::Publish, principal, address, path);
             info!(
                 code = "GRT001",
@@ -308,12 +308,7 @@ impl ListenerAcl {
         address: Option<SocketAddr>,
         path: &str,
     ) {
-        self.record_denial(
-            op,
-            principal,
-            address.map(|address| address.to_string()),
-            path,
-        );
+        self.record_denial(op, principal, address, path);
         info!(
             code = "GRT001",
             listener = self.listener(),
@@ -329,19 +324,56 @@ impl ListenerAcl {
         &self,
         op: RefusedOp,
         principal: Principal,
-        address: Option<String>,
+        address: Option<SocketAddr>,
         path: &str,
     ) {
-        let cause = RefusedCause::NotAuthorized;
-        self.count_rejection(op, cause);
         if let Principal::Key(key) = principal {
             self.0.sites.record_denial(key, op, path);
         }
-        self.0.route_table.record_rejection(&Rejection {
-            principal: Some(principal.to_string()),
+        let peer = self.peer(principal, address);
+        peer.record_refusal(op, RefusedCause::NotAuthorized, path, None);
+    }
+
+    /// Returns the handle with which the refusals of a peer at `address` are recorded.
+    pub(crate) fn peer(&self, principal: Principal, address: Option<SocketAddr>) -> ListenerPeer {
+        ListenerPeer {
+            acl: self.clone(),
+            principal,
             address,
-            name: Some(path.to_owned()),
-            ..Rejection::new(self.listener(), op, cause.as_str())
+        }
+    }
+
+    /// Like [`peer`](Self::peer), for the sender of `transfer`.
+    pub(crate) fn sender(&self, transfer: &IncomingTransfer) -> ListenerPeer {
+        let principal = Principal::of(transfer.meta().peer.as_ref());
+        self.peer(principal, transfer.remote_address())
+    }
+}
+
+/// A peer that is connected to a listener.
+pub(crate) struct ListenerPeer {
+    acl: ListenerAcl,
+    principal: Principal,
+    address: Option<SocketAddr>,
+}
+
+impl ListenerPeer {
+    /// Counts a refusal, and records it for the admin API. Without the record, the peer would count
+    /// as a working client. `name` is the path or topic, or empty if that is unknown.
+    pub(crate) fn record_refusal(
+        &self,
+        op: RefusedOp,
+        cause: RefusedCause,
+        name: &str,
+        reason: Option<Reason>,
+    ) {
+        self.acl.count_rejection(op, cause);
+        self.acl.0.route_table.record_rejection(&Rejection {
+            principal: Some(self.principal.to_string()),
+            address: self.address.map(|address| address.to_string()),
+            name: (!name.is_empty()).then(|| name.to_owned()),
+            reason,
+            ..Rejection::new(self.acl.listener(), op, cause.as_str())
         });
     }
 }

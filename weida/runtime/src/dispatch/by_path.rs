@@ -42,6 +42,18 @@ pub(super) fn deliver_one_way(
     None
 }
 
+/// Returns whether there is an endpoint of a type that takes an exchange, or a one-way transfer.
+pub(super) const fn is_served(handler: Option<&EndpointHandler>, is_exchange: bool) -> bool {
+    match handler {
+        Some(EndpointHandler::Raw(_)) => true,
+        Some(EndpointHandler::Replier(_)) => is_exchange,
+        Some(EndpointHandler::Puller(_) | EndpointHandler::Pair(_) | EndpointHandler::Dish(_)) => {
+            !is_exchange
+        }
+        Some(EndpointHandler::Publisher) | None => false,
+    }
+}
+
 /// Delivers or rejects an exchange, depending on the endpoint type.
 pub(super) fn deliver_exchange(
     handler: Option<EndpointHandler>,

@@ -5,7 +5,7 @@ use weida_core::codes;
 use weida_protocol::{DataHeader, DecodeError};
 
 use super::ServedConnection;
-use super::by_path::{deliver_exchange, deliver_one_way};
+use super::by_path::{deliver_exchange, deliver_one_way, is_served};
 use super::delivery::PendingDelivery;
 use super::inbound_stream::InboundStream;
 use super::sequence::{SequenceScope, Sequencer};
@@ -25,6 +25,11 @@ pub(super) fn handle_data(
     let handler = connection.endpoint(path);
     let is_unix = stream.is_unix;
     let reply = reply_half(stream.reply, is_unix, handler.as_ref());
+    if !is_served(handler.as_ref(), reply.is_some())
+        && let Some(access) = connection.access()
+    {
+        access.report_unserved(path);
+    }
     let meta = IncomingMeta::from_header(header, connection);
     let transfer = IncomingTransfer::new(Connection::clone(connection), stream.recv, rest, meta);
     let numbered = connection

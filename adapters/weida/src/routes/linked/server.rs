@@ -21,16 +21,17 @@ use weida::{ErrorCode, Fingerprint, IncomingRequest, RawConnection, Replier, cod
 use weida_broker::transfer::SenderKey;
 use weida_broker::{LocalConsumer, QueueKind};
 use weida_engine::BoxFuture;
+use weida_engine::metrics::RefusedCause;
 
 use super::consumer;
 use super::services::{Service, Services};
 use super::target::{QueueTarget, RouteTarget};
-use crate::errors::NOT_AUTHORIZED;
+use crate::errors::{NOT_AUTHORIZED, PATH_NOT_SERVED};
 use crate::link::frame::{Frame, Purpose, RefusalCode};
 use crate::link::receiver::{Confirm, LinkReceiver, PeerShare, ReceiverEvent};
 use crate::link::stream::{LinkStream, StreamEnd};
 use crate::listener::Listener;
-use crate::listener::acl::{ListenerAcl, Principal};
+use crate::listener::acl::{ListenerAcl, ListenerPeer, Principal};
 use crate::mqtt_filter;
 use crate::routes::queue::ServedQueue;
 use crate::routes::resync::next_request;
@@ -226,7 +227,7 @@ impl LinkServer {
                 stream.permit();
                 Box::pin(grant.serve(stream, service, share)).await;
             }
-            Err(code) => stream.close(code).await,
+            Err(code) => grant.refuse(stream, code).await,
         }
     }
 
@@ -314,6 +315,26 @@ impl Grant<'_> {
             .get(&self.path)
             .cloned()
             .ok_or(codes::UNKNOWN_ENDPOINT)
+    }
+
+    fn peer(&self) -> ListenerPeer {
+        self.server.acl.peer(self.principal, self.address)
+    }
+
+    /// Closes a stream that was not accepted. The ACL has already recorded its own denials.
+    async fn refuse(&self, stream: LinkStream, code: RefusalCode) {
+        let refusal = match code {
+            codes::UNKNOWN_ENDPOINT | codes::UNSUPPORTED => {
+                Some((RefusedCause::BadName, Some(PATH_NOT_SERVED)))
+            }
+            codes::LIMIT_EXCEEDED => Some((RefusedCause::Limit, None)),
+            _ => None,
+        };
+        if let Some((cause, reason)) = refusal {
+            let op = self.purpose.operation();
+            self.peer().record_refusal(op, cause, &self.path, reason);
+        }
+        stream.close(code).await;
     }
 
     /// Tells the site whether it could open this stream. No route, queue or site notices that.
@@ -419,7 +440,7 @@ impl Grant<'_> {
                     .serve(stream, &path, is_superseded, self.revoked(&service))
                     .await;
             }
-            _ => stream.close(codes::UNSUPPORTED).await,
+            _ => self.refuse(stream, codes::UNSUPPORTED).await,
         }
     }
 
@@ -436,6 +457,7 @@ impl Grant<'_> {
         };
         stream.accept();
         let mut receiver = LinkReceiver::new(stream, confirm, share);
+        target.sender = Some(self.peer());
         let server = self.server;
         let mut resync = None;
         loop {
@@ -474,7 +496,7 @@ impl Grant<'_> {
         };
         stream.accept();
         let mut receiver = LinkReceiver::new(stream, confirm, share);
-        let mut target = QueueTarget::new(queue, self.max_message_bytes());
+        let mut target = QueueTarget::new(queue, self.max_message_bytes(), self.peer());
         let server = self.server;
         loop {
             target.is_closing = !receiver.is_reading();

@@ -12,9 +12,12 @@ use tokio::time::{Instant, Sleep, sleep};
 use tracing::info;
 use weida_broker::{Codec, ReadError};
 use weida_engine::engine::WhenSlow;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{Ack, AckAction, BoxFuture, Envelope, Outcome, SourceHandle};
 
+use crate::errors::TOPIC_NOT_TAKEN;
 use crate::link::receiver::Target;
+use crate::listener::acl::ListenerPeer;
 use crate::routes::headers::EnvelopeCodec;
 use crate::routes::queue::ServedQueue;
 use crate::routes::route::WeidaRoute;
@@ -36,6 +39,8 @@ pub(in crate::routes) struct RouteTarget {
     retired: Vec<SourceHandle>,
     /// The listener's size limit.
     pub(super) max_bytes: usize,
+    /// The site that sends, if it has dialed a listener of this gateway.
+    pub(super) sender: Option<ListenerPeer>,
     /// Each stream to the route holds a clone.
     streams: Arc<()>,
 }
@@ -49,6 +54,7 @@ impl RouteTarget {
             next: None,
             retired: Vec::new(),
             max_bytes: usize::MAX,
+            sender: None,
         }
     }
 
@@ -105,10 +111,18 @@ impl Target for RouteTarget {
     }
 
     fn accepts(&self, topic: &str) -> bool {
-        self.route.accepts(topic)
+        let is_accepted = self.route.accepts(topic);
+        if !is_accepted && let Some(sender) = &self.sender {
+            let reason = Some(TOPIC_NOT_TAKEN);
+            sender.record_refusal(RefusedOp::Publish, RefusedCause::BadName, topic, reason);
+        }
+        is_accepted
     }
 
     fn reject(&mut self, error: ReadError, lost: Option<Envelope>) {
+        if let Some(sender) = &self.sender {
+            sender.record_refusal(RefusedOp::Publish, error.refusal(), "", None);
+        }
         match lost {
             Some(envelope) => self
                 .source
@@ -161,6 +175,7 @@ impl Target for RouteTarget {
 pub(super) struct QueueTarget {
     pub(super) served: ServedQueue,
     pub(super) max_bytes: usize,
+    sender: ListenerPeer,
     backlog: VecDeque<(Option<u64>, Arc<Envelope>)>,
     backlog_bytes: usize,
     /// Each yields the tag and size of its message, and whether that is stored.
@@ -173,11 +188,12 @@ pub(super) struct QueueTarget {
 }
 
 impl QueueTarget {
-    pub(super) fn new(served: ServedQueue, max_bytes: usize) -> Self {
+    pub(super) fn new(served: ServedQueue, max_bytes: usize, sender: ListenerPeer) -> Self {
         Self {
             streams: served.route.stream_token(),
             served,
             max_bytes,
+            sender,
             backlog: VecDeque::new(),
             backlog_bytes: 0,
             uncommitted: FuturesOrdered::new(),
@@ -215,6 +231,8 @@ impl Target for QueueTarget {
     }
 
     fn reject(&mut self, error: ReadError, _lost: Option<Envelope>) {
+        let sender = &self.sender;
+        sender.record_refusal(RefusedOp::Publish, error.refusal(), "", None);
         record_rejection(&self.served.route, error);
     }
 

@@ -53,7 +53,9 @@ impl ReadErrorExt for ReadError {
     fn record(self, route: &WeidaRoute, acl: &ListenerAcl, transfer: &IncomingTransfer) {
         let cause = self.refusal();
         route.stats().record_rejection(cause);
-        acl.count_rejection(RefusedOp::Publish, cause);
+        let topic = transfer.meta().topic.as_deref().unwrap_or_default();
+        let sender = acl.sender(transfer);
+        sender.record_refusal(RefusedOp::Publish, cause, topic, None);
         info!(
             code = "WEI002",
             route = %route.name(),
