@@ -4,7 +4,8 @@ use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 
 use serde_json::Value;
-use weida_testkit::TestCa;
+use weida::{ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
+use weida_testkit::{TestCa, block_on};
 
 use crate::common::running::{BlockingGateway, MQTT, TIMEOUT, wait_until};
 
@@ -91,6 +92,141 @@ fn listener_that_denies_every_message_has_an_alarm_until_one_passes() {
     assert!(alarms.contains("add it to `publish`"), "{alarms}");
     gateway.reload_with("['u']", "['t']");
     wait_until(|| !has_alarm(&gateway));
+}
+
+/// Sends an AMQP 1.0 frame with a performative of these encoded `fields`.
+fn send_amqp(socket: &mut TcpStream, performative: u8, fields: &[&[u8]], payload: &[u8]) {
+    let list = fields.concat();
+    let size = (14 + list.len() + payload.len()) as u8;
+    let head = [0, 0, 0, size, 2, 0, 0, 0, 0, 0x53, performative];
+    let list_head = [0xc0, list.len() as u8 + 1, fields.len() as u8];
+    let frame = [&head[..], &list_head, &list, payload].concat();
+    socket.write_all(&frame).unwrap();
+}
+
+/// Attaches a link that sends to the address `in`, and waits for its credit.
+fn attach_amqp_sender(listener: &Value) -> TcpStream {
+    const OPEN: u8 = 0x10;
+    const BEGIN: u8 = 0x11;
+    const ATTACH: u8 = 0x12;
+    const FLOW: u8 = 0x13;
+
+    let mut socket = connect(listener);
+    socket.write_all(b"AMQP\0\x01\0\0").unwrap();
+    send_amqp(&mut socket, OPEN, &[b"\xa1\x01a"], b"");
+    let begin: [&[u8]; 4] = [b"\x40", b"\x43", b"\x52\x64", b"\x52\x64"];
+    send_amqp(&mut socket, BEGIN, &begin, b"");
+    let attach: [&[u8]; 10] = [
+        b"\xa1\x01l",
+        b"\x43",
+        b"\x42",
+        b"\x50\x01",
+        b"\x40",
+        b"\0\x53\x28\x45",
+        b"\0\x53\x29\xc0\x05\x01\xa1\x02in",
+        b"\x40",
+        b"\x40",
+        b"\x43",
+    ];
+    send_amqp(&mut socket, ATTACH, &attach, b"");
+    socket.read_exact(&mut [0; 8]).unwrap();
+    loop {
+        let mut size = [0; 4];
+        socket.read_exact(&mut size).unwrap();
+        let mut frame = vec![0; u32::from_be_bytes(size) as usize - 4];
+        socket.read_exact(&mut frame).unwrap();
+        if frame.get(6) == Some(&FLOW) {
+            return socket;
+        }
+    }
+}
+
+#[test]
+fn amqp_client_whose_messages_are_denied_is_not_a_working_client() {
+    const TRANSFER: u8 = 0x14;
+
+    let mut gateway = BlockingGateway::new(
+        "[[listener]]\nname = 'amqp'\nprotocol = 'amqp10'\nbind = '127.0.0.1:0'
+        auth = ['anonymous']
+        [[acl]]\nprincipals = ['anonymous']\npublish = ['in topic=other']
+        [[route]]\nname = 'in'\nfrom = { listener = 'amqp', address = 'in' }
+        to = { weida = '/jobs', pattern = 'queue' }",
+    );
+    gateway.start_as(|builder| builder.env("WEIDA_ALARM_TIMER", "3s"));
+    let mut socket = attach_amqp_sender(&listeners(&gateway)[0]);
+    let mut next_id = 0_u32;
+    wait_until(|| {
+        let id = [&[0x70][..], &next_id.to_be_bytes()].concat();
+        next_id += 1;
+        let transfer: [&[u8]; 5] = [b"\x43", &id, b"\xa0\x01t", b"\x43", b"\x41"];
+        send_amqp(&mut socket, TRANSFER, &transfer, b"\0\x53\x75\xa0\x01x");
+        gateway.has_alarm("clients_refused", "amqp")
+    });
+}
+
+/// A hub whose peers may use every path. The route at `/up` takes only the topic `u`.
+const HUB: &str = "[[listener]]\nname = 'sites'\nprotocol = 'weida'\nbind = '127.0.0.1:0'
+    [[acl]]\nprincipals = ['peer:*']\npublish = ['*']
+    [[route]]\nname = 'up'\nfrom = { weida = '/up', topic = 'u' }
+    to = { weida = '/jobs', pattern = 'queue' }";
+
+fn url(hub: &BlockingGateway, path: &str) -> String {
+    let status = hub.get("status");
+    let key = status["fingerprint"].as_str().unwrap();
+    format!("weida://{key}@{}{path}", hub.address())
+}
+
+/// Starts a site that forwards the topic `t` to `path` at the hub.
+fn site_of(hub: &BlockingGateway, path: &str) -> BlockingGateway {
+    BlockingGateway::run(&format!(
+        "{MQTT}[[route]]\nname = 'up'\nfrom = {{ listener = 'mqtt', topic = 't' }}
+        to.weida = '{}'",
+        url(hub, path)
+    ))
+}
+
+#[test]
+fn hub_that_takes_no_topic_of_its_site_has_an_alarm() {
+    let mut hub = BlockingGateway::new(HUB);
+    hub.start_as(|builder| builder.env("WEIDA_ALARM_TIMER", "3s"));
+    let site = site_of(&hub, "/up");
+    let mut device = site.client("device");
+    wait_until(|| {
+        // With QoS 0, the device does not have to wait for the hub.
+        device.send(0x30, b"\0\x01t\0x");
+        hub.has_alarm("clients_refused", "sites")
+    });
+    let alarms = hub.get("status")["recent_alarms"].to_string();
+    assert!(alarms.contains("`from.topic`"), "{alarms}");
+}
+
+#[test]
+fn site_at_a_path_without_a_route_is_shown() {
+    let hub = BlockingGateway::run(HUB);
+    let _site = site_of(&hub, "/gone");
+    let recent = || listeners(&hub)[0]["recent_refusals"].to_string();
+    wait_until(|| recent().contains("no route serves"));
+}
+
+#[test]
+fn push_to_a_path_without_a_route_is_shown() {
+    let hub = BlockingGateway::run(HUB);
+    let url = url(&hub, "/gone");
+    block_on(async {
+        let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+        let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
+        let pusher = runtime.pusher(tls);
+        pusher.connect(&url).await.unwrap();
+        let mut transfer = pusher.open(TransferMeta::default()).await.unwrap();
+        // Any of these calls can return the rejection.
+        let sent = async {
+            transfer.write_all(b"x").await?;
+            transfer.finish()?.settled().await
+        };
+        let _: Result<(), _> = sent.await;
+    });
+    let recent = || listeners(&hub)[0]["recent_refusals"].to_string();
+    wait_until(|| recent().contains("no route serves"));
 }
 
 #[test]
