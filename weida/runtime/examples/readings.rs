@@ -1,14 +1,16 @@
 //! Prints the temperatures that MQTT clients publish into a path of a gateway. The argument is the
-//! path's address, which `cargo demo` and `weida-gateway quickstart` print.
+//! path's address, which `cargo demo` prints. For another gateway, append the path to the address
+//! from `weida-gateway identity show`.
 #![expect(clippy::print_stdout, reason = "the example prints its result")]
 
-use weida::{Runtime, RuntimeConfig, Trust};
+use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address = std::env::args().nth(1).ok_or("usage: readings ADDRESS")?;
     let runtime = Runtime::new(RuntimeConfig::default())?;
-    let readings = runtime.subscriber(Trust::by_address());
+    let identity = Identity::load_or_create("readings.pem")?;
+    let readings = runtime.subscriber(ClientTls::new(Trust::by_address()).with_identity(identity));
     readings.connect(&address).await?;
     readings.subscribe("plant.*.temp").await?;
     loop {

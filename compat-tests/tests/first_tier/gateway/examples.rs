@@ -1,13 +1,15 @@
 //! Runs the example programs. `cargo test --workspace` builds them; before a run with
 //! `--test first_tier` alone, use `cargo build --workspace --examples`.
 
+use std::time::Duration;
+
 use rumqttc::v5::mqttbytes::QoS;
 use rumqttc::v5::mqttbytes::v5::{Packet, Publish, PublishProperties};
 use rumqttc::v5::{AsyncClient, Event, EventLoop, MqttOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use weida_testkit::gateway::base_config;
-use weida_testkit::{Gateway, Process, TIMEOUT, bin, book, free_address, run_command};
+use weida_testkit::{Gateway, Process, TIMEOUT, bin, book, free_address, raw_mqtt, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_and_refuse_examples_run_to_completion() {
@@ -99,14 +101,51 @@ async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
     assert!(include_str!("../../../../docs/guides/rust-receiver.md").contains(code));
 }
 
+async fn start_readings(gateway: &Gateway) -> Process {
+    let example = Process::builder(bin("examples/readings").unwrap())
+        .arg(format!("{}/plant", gateway.weida))
+        .current_dir(gateway.path(""));
+    example.spawn().await.unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn readings_example_reads_the_path_of_the_demo() {
     let gateway = Gateway::quickstart(&["--demo"]).await;
-    let example = Process::builder(bin("examples/readings").unwrap());
-    let example = example.arg(format!("{}/plant", gateway.weida));
-    let example = example.spawn().await.unwrap();
+    let example = start_readings(&gateway).await;
     let line = example.wait_for_line("21.5", TIMEOUT).await;
     assert_eq!(line.unwrap(), "plant/demo/temp: 21.5");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readings_example_reads_the_path_of_the_readme() {
+    let readme = include_str!("../../../../README.md");
+    let (_, rest) = readme.split_once("```toml\n").unwrap();
+    let (config, _) = rest.split_once("```").unwrap();
+    let builder = Gateway::builder();
+    let state = builder.path("state");
+    let builder = builder
+        .config(&config.replace(":1883", ":0").replace(":7443", ":0"))
+        .env("XDG_STATE_HOME", state)
+        .env("WEIDA_GATEWAY__ADMIN__BIND", free_address().to_string());
+    let gateway = builder.start().await;
+    assert!(gateway.stdout_of("identity show").contains("weida://"));
+    let example = start_readings(&gateway).await;
+
+    let mut device = raw_mqtt::Client::connect(gateway.mqtt_port, "sensor").await;
+    let body = [raw_mqtt::encode_string("plant/7/temp"), b"21.5".to_vec()].concat();
+    let reading = raw_mqtt::packet(0x30, &body);
+    // The program misses what is published before it has subscribed.
+    let printed = async {
+        loop {
+            device.send(&reading).await;
+            let line = example.wait_for_line("21.5", Duration::from_millis(100));
+            if let Some(line) = line.await {
+                break line;
+            }
+        }
+    };
+    let line = tokio::time::timeout(TIMEOUT, printed).await;
+    assert_eq!(line.unwrap(), "plant/7/temp: 21.5");
 }
 
 #[test]

@@ -1,5 +1,6 @@
-//! Runs each configuration of the README and the quick start as printed, beside brokers with stock
-//! settings. Only the addresses are replaced.
+//! Runs each bridge of the README and the quick start as printed, beside brokers with stock
+//! settings. Only the addresses are replaced. The first tier runs the README's file, which needs no
+//! broker.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -11,11 +12,11 @@ use lapin::types::FieldTable;
 use tokio::time::timeout;
 use weida_compat_tests::peers::rabbit::{Client, Rabbit};
 use weida_testkit::{
-    Gateway, GatewayBuilder, NatsServer, NatsVersion, Process, Ready, TIMEOUT, TcpRelay, book,
-    eventually_some, free_address, free_port, http_get, mosquitto, raw_mqtt,
+    Gateway, GatewayBuilder, Process, Ready, TIMEOUT, TcpRelay, book, eventually_some,
+    free_address, free_port, http_get, mosquitto, raw_mqtt,
 };
 
-const PAGES: [&str; 2] = ["README.md", "docs/guides/quick-start.md"];
+const QUICK_START: &str = "docs/guides/quick-start.md";
 const TOPIC: &str = "plant/7/temp";
 const QUEUE: &str = "readings";
 const MESSAGES: u16 = 20_000;
@@ -35,27 +36,21 @@ impl Example {
     fn all() -> BTreeSet<Self> {
         let snippets = book::snippets().unwrap();
         let calls = book::calls("weida-gateway").unwrap();
-        let mut examples = BTreeSet::new();
-        for page in PAGES {
-            let files: Vec<_> = (snippets.iter())
-                .filter(|snippet| snippet.location.starts_with(page) && snippet.language == "toml")
-                .map(|snippet| Self::File(snippet.text.clone()))
-                .collect();
+        let mut examples: BTreeSet<_> = (snippets.iter())
+            .filter(|snippet| snippet.location.starts_with(QUICK_START))
+            .filter(|snippet| snippet.language == "toml")
+            .map(|snippet| Self::File(snippet.text.clone()))
+            .collect();
+        assert!(!examples.is_empty());
+        for page in ["README.md", QUICK_START] {
             let bridges: Vec<_> = (calls.iter())
                 .filter(|(location, words)| location.starts_with(page) && words[1] == "bridge")
                 .map(|(_, words)| Self::Bridge(words[1..].to_vec()))
                 .collect();
-            assert!(!files.is_empty() && !bridges.is_empty(), "{page}");
-            examples.extend(files.into_iter().chain(bridges));
+            assert!(!bridges.is_empty(), "{page}");
+            examples.extend(bridges);
         }
         examples
-    }
-
-    fn is_to_nats(&self) -> bool {
-        match self {
-            Self::File(text) => text.contains("nats://"),
-            Self::Bridge(words) => words.concat().contains("nats://"),
-        }
     }
 
     fn gateway(&self, source: u16, destination: SocketAddr, admin: SocketAddr) -> GatewayBuilder {
@@ -89,12 +84,7 @@ async fn reaches(admin: SocketAddr, counter: &str, count: u16) -> bool {
     let series = format!("weida_gateway_route_{counter}_total{{");
     let poll = || async {
         let page = http_get(&format!("http://{admin}"), "/metrics").await;
-        // In the README's file, that is one of several routes.
-        let mut lines = page.lines().filter(|line| line.starts_with(&series));
-        let named = lines
-            .clone()
-            .find(|line| line.contains("route=\"readings\""));
-        let line = named.or_else(|| lines.next())?;
+        let line = page.lines().find(|line| line.starts_with(&series))?;
         let value: f64 = line.rsplit(' ').next()?.parse().ok()?;
         (value >= f64::from(count)).then_some(())
     };
@@ -138,7 +128,7 @@ async fn assert_nothing_is_lost(
     line.faults(|faults| faults.refusing = true);
     let connections = line.accepted();
     line.cut();
-    // Core NATS loses what is sent before the gateway notices the outage.
+    // Publish only once the gateway has noticed the outage.
     weida_testkit::wait_until(|| line.accepted() > connections).await;
     for first in (1..=MESSAGES).step_by(BURST.into()) {
         let keeps_up = reaches(admin, "received", first).await;
@@ -173,17 +163,8 @@ async fn consume_queue(client: &Client) -> LocalBoxStream<'static, Vec<u8>> {
 async fn printed_configurations_lose_nothing_in_an_outage_with_a_kill() {
     let rabbit = Rabbit::start().await;
     for example in Example::all() {
-        if example.is_to_nats() {
-            let server = NatsServer::start(NatsVersion::Current).await;
-            let client = async_nats::connect(server.url()).await.unwrap();
-            let subscriber = client.subscribe("plant.>").await.unwrap();
-            client.flush().await.unwrap();
-            let payloads = subscriber.map(|message| message.payload.to_vec());
-            assert_nothing_is_lost(&example, server.port, async { payloads.boxed_local() }).await;
-        } else {
-            let client = rabbit.client().await;
-            assert_nothing_is_lost(&example, rabbit.port, consume_queue(&client)).await;
-            client.delete(QUEUE).await;
-        }
+        let client = rabbit.client().await;
+        assert_nothing_is_lost(&example, rabbit.port, consume_queue(&client)).await;
+        client.delete(QUEUE).await;
     }
 }
