@@ -52,6 +52,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Interval at which the transfer of a large message is reported to the routes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Interval at which a sink that waits for its peers checks the memory of their logins.
+const ROOM_INTERVAL: Duration = Duration::from_millis(100);
+
 /// A batch that is read from the socket ends after this many bytes.
 const BATCH_BYTES: usize = 256 * 1024;
 
@@ -196,6 +199,19 @@ impl SocketContext {
         }
     }
 
+    /// Like [`wait_until`](Self::wait_until), for a condition that a peer's account can delay.
+    /// Nothing reports that memory has become free, so this also polls while there are peers.
+    pub(super) async fn wait_for_room(&self, ready: impl Fn(&SocketCore) -> bool + Sync) {
+        loop {
+            self.wait_until(|core| core.connected() > 0 || ready(core))
+                .await;
+            let room = self.wait_until(&ready);
+            if tokio::time::timeout(ROOM_INTERVAL, room).await.is_ok() {
+                return;
+            }
+        }
+    }
+
     /// Like [`RouteOutputs::recv_many`], but receives deliveries only while a peer is below its
     /// high-water mark.
     pub(super) async fn recv_deliveries(
@@ -205,7 +221,7 @@ impl SocketContext {
         max: usize,
     ) -> usize {
         loop {
-            self.wait_until(SocketCore::has_send_capacity).await;
+            self.wait_for_room(SocketCore::has_send_capacity).await;
             tokio::select! {
                 biased;
                 () = self.wait_until(|core| !core.has_send_capacity()) => {}

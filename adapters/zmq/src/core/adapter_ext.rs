@@ -24,7 +24,7 @@ impl SocketCore {
     /// # Errors
     ///
     /// With `blocks_when_full`, returns [`Error::Again`] if all matching subscribers are at their
-    /// high-water mark.
+    /// high-water mark, or their accounts are exhausted.
     pub(crate) fn publish_counted(
         &mut self,
         frames: &Frames,
@@ -44,16 +44,20 @@ impl SocketCore {
                 pipe.accepts_messages(true) && pipe.info.as_deref().is_some_and(&is_allowed)
             })
         });
-        let is_full = |id| self.pipes.get(id).is_some_and(|pipe| pipe.out_full);
-        let counts = if blocks_when_full && !targets.is_empty() && targets.iter().all(is_full) {
-            Err(Error::Again)
+        let waits = blocks_when_full && !targets.is_empty();
+        let is_blocked = |id| self.pipes.get(id).is_some_and(Pipe::is_blocked);
+        let queued = if waits && targets.iter().all(is_blocked) {
+            0
         } else {
-            let queued = self.queue_copies(&targets, frames, blocks_when_full);
-            let dropped = targets.len() - queued;
-            Ok(PublishCounts { queued, dropped })
+            self.queue_copies(&targets, frames, waits)
         };
+        let dropped = targets.len() - queued;
         self.publish_targets = targets;
-        counts
+        // Also covers an account that was exhausted by another thread after the check.
+        if waits && queued == 0 {
+            return Err(Error::Again);
+        }
+        Ok(PublishCounts { queued, dropped })
     }
 
     /// Queues a message for the ROUTER peer that its first frame names, if `is_allowed` accepts
@@ -72,18 +76,19 @@ impl SocketCore {
         self.queue_with_overflow(target.as_slice(), &frames) > 0
     }
 
-    /// Returns the number of peers that are at their high-water mark.
+    /// Returns the number of peers at their high-water mark, or whose account is exhausted.
     pub(crate) fn full_peers(&self) -> usize {
         let pipes = self.pipes.values();
         pipes
-            .filter(|pipe| pipe.accepts_messages(true) && pipe.out_full)
+            .filter(|pipe| pipe.accepts_messages(true) && pipe.is_blocked())
             .count()
     }
 
     /// Returns whether a PUSH or DEALER socket can queue a message for a connected peer.
     pub(crate) fn has_send_capacity(&self) -> bool {
-        let has_room =
-            |pipe: &Pipe| pipe.accepts_messages(true) && (self.options.conflate || !pipe.out_full);
+        let has_room = |pipe: &Pipe| {
+            pipe.accepts_messages(true) && (self.options.conflate || !pipe.is_blocked())
+        };
         let mut pipes = self.round_robin.iter().filter_map(|id| self.pipes.get(id));
         !self.terminated && pipes.any(has_room)
     }

@@ -5,7 +5,6 @@
 //! overflow. The memory of all peers together is therefore bounded by the size of that window.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use super::SocketCore;
 use super::pipe::{Pipe, cost};
@@ -32,7 +31,8 @@ impl SocketCore {
     }
 
     /// Like [`queue_with_overflow`](Self::queue_with_overflow). If the sender `waits` for full pipes,
-    /// a pipe whose account has no room takes this message and is then full.
+    /// a pipe whose account has no room takes this message and is then full, unless the account is
+    /// exhausted.
     pub(super) fn queue_copies(&mut self, pipes: &[u64], frames: &Frames, waits: bool) -> usize {
         let limits = self.options.send_limits();
         let hwm = self.options.send_hwm;
@@ -46,17 +46,10 @@ impl SocketCore {
             let may_overflow =
                 self.burst.max_bytes > 0 && pipe.out.len() + pipe.overflow.len() < hwm;
             let copy = if !pipe.out_full || may_overflow {
-                charged_copy(pipe, frames, &mut charged)
+                charged_copy(pipe, frames, waits, &mut charged)
             } else {
                 None
             };
-            if copy.is_none() && waits && !pipe.out_full {
-                let mut copy = frames.clone();
-                pipe.charge_out(&mut copy);
-                pipe.push_out(copy, limits);
-                queued += 1;
-                continue;
-            }
             let Some(copy) = copy else {
                 self.counters.dropped_hwm += 1;
                 pipe.traffic.dropped_hwm += 1;
@@ -66,7 +59,10 @@ impl SocketCore {
                 pipe.overflow.push_back((self.burst.end, copy));
                 overflowed = true;
             } else {
+                let account = pipe.account_for(frames);
+                let is_last = waits && account.is_some_and(|account| !account.has_room(1, 1));
                 pipe.push_out(copy, limits);
+                pipe.out_full |= is_last;
             }
             queued += 1;
         }
@@ -99,30 +95,43 @@ impl SocketCore {
 fn charged_copy(
     pipe: &Pipe,
     frames: &Frames,
+    waits: bool,
     charged: &mut BTreeMap<usize, Frames>,
 ) -> Option<Frames> {
     let Some(account) = pipe.account_for(frames) else {
         return Some(frames.clone());
     };
-    match charged.entry(account.id()) {
-        Entry::Occupied(copy) => Some(copy.get().clone()),
-        Entry::Vacant(entry) => {
-            let bytes = cost(frames);
-            if !account.has_room(bytes, pipe.out.len()) {
-                return None;
-            }
-            let copy = entry.insert(frames.clone());
-            account.charge(copy, bytes);
-            Some(copy.clone())
-        }
+    let bytes = cost(frames);
+    let fits = if pipe.out_full {
+        // Without room, one message fills a pipe. The sender resumes when the first peer has taken
+        // it, and the others must not miss the next one for being a moment later.
+        (waits && account.holds_little()) || account.has_room(bytes, pipe.out.len())
+    } else if charged.contains_key(&account.id()) {
+        true
+    } else if waits {
+        !account.is_exhausted()
+    } else {
+        account.has_room(bytes, pipe.out.len())
+    };
+    if !fits {
+        return None;
     }
+    let copy = charged.entry(account.id()).or_insert_with(|| {
+        let mut copy = frames.clone();
+        account.charge(&mut copy, bytes);
+        copy
+    });
+    Some(copy.clone())
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
     use super::*;
+    use crate::core::pipe::SendAccount;
     use crate::core::{NewPeer, OutboundStatus, PeerKey};
     use crate::options::SocketOptions;
     use crate::zmtp::SocketType;
@@ -135,6 +144,80 @@ mod tests {
             numbers.extend(batch.drain(..).map(|frames| frames.first()[0]));
         }
         numbers
+    }
+
+    /// An account that has no room, and counts its charges.
+    #[derive(Debug, Default)]
+    struct FullAccount {
+        charges: AtomicUsize,
+        is_exhausted: AtomicBool,
+    }
+
+    impl SendAccount for FullAccount {
+        fn id(&self) -> usize {
+            0
+        }
+
+        fn has_room(&self, _: usize, _: usize) -> bool {
+            false
+        }
+
+        fn holds_little(&self) -> bool {
+            !self.is_exhausted()
+        }
+
+        fn is_exhausted(&self) -> bool {
+            self.is_exhausted.load(Relaxed)
+        }
+
+        fn charge(&self, _: &mut Frames, _: usize) {
+            self.charges.fetch_add(1, Relaxed);
+        }
+    }
+
+    fn attach(core: &mut SocketCore, account: &Arc<FullAccount>) -> PeerKey {
+        let key = core.attach(NewPeer::anonymous(None)).unwrap().0;
+        core.set_send_account(key, Arc::<FullAccount>::clone(account));
+        key
+    }
+
+    fn message(number: u8) -> Frames {
+        Frames::one(vec![number; 64 << 10].into())
+    }
+
+    #[test]
+    fn subscribers_without_room_pay_once_and_miss_nothing_of_a_sender_that_waits() {
+        let mut core = SocketCore::new(SocketType::XPub, SocketOptions::default());
+        core.burst.max_bytes = 9 << 20;
+        let account = Arc::<FullAccount>::default();
+        let [fast, slow] = [(); 2].map(|()| attach(&mut core, &account));
+        let pipes = [fast.pipe, slow.pipe];
+        for number in 0..3 {
+            assert_eq!(core.queue_copies(&pipes, &message(number), true), 2);
+            assert_eq!(core.full_peers(), 2);
+            assert_eq!(drain(&mut core, fast), [number]);
+        }
+        assert_eq!(account.charges.load(Relaxed), 3);
+        assert_eq!(drain(&mut core, slow), [0, 1, 2]);
+
+        account.is_exhausted.store(true, Relaxed);
+        assert_eq!(core.full_peers(), 2);
+        assert_eq!(core.queue_copies(&pipes, &message(3), true), 0);
+    }
+
+    #[test]
+    fn push_socket_waits_while_the_account_of_its_peers_is_exhausted() {
+        let mut core = SocketCore::new(SocketType::Push, SocketOptions::default());
+        let account = Arc::<FullAccount>::default();
+        let peer = attach(&mut core, &account);
+        account.is_exhausted.store(true, Relaxed);
+        assert!(!core.has_send_capacity());
+        assert!(core.send(message(0)).is_err());
+
+        account.is_exhausted.store(false, Relaxed);
+        assert!(core.has_send_capacity());
+        assert!(core.send(message(1)).is_ok());
+        assert_eq!(drain(&mut core, peer), [1]);
     }
 
     #[test]

@@ -69,7 +69,7 @@ impl SocketCore {
             let Some(pipe) = self.pipes.get_mut(&id) else {
                 continue;
             };
-            if pipe.accepts_messages(self.options.immediate) && (conflate || !pipe.out_full) {
+            if pipe.accepts_messages(self.options.immediate) && (conflate || !pipe.is_blocked()) {
                 if let Some(error) = pipe.check_size(|| frames.bytes()) {
                     return Err((error, frames));
                 }

@@ -38,6 +38,13 @@ pub(crate) trait SendAccount: Debug + Send + Sync {
     /// Returns whether the account has room for a message of `bytes`, behind `queued` others.
     fn has_room(&self, bytes: usize, queued: usize) -> bool;
 
+    /// Returns whether the account's send queues are too small to be why memory is scarce.
+    #[cfg(feature = "bridge")]
+    fn holds_little(&self) -> bool;
+
+    /// Returns whether a sender that can wait must not queue anything for the account.
+    fn is_exhausted(&self) -> bool;
+
     /// Charges `bytes` until the last clone of `frames` is dropped, even without room.
     fn charge(&self, frames: &mut Frames, bytes: usize);
 }
@@ -241,6 +248,13 @@ impl Pipe {
         !self.closed
             && self.close_action.is_none()
             && (self.conn.is_some() || (self.is_outbound && !immediate))
+    }
+
+    /// Returns whether a sender that can wait must not queue a message.
+    #[inline]
+    pub(super) fn is_blocked(&self) -> bool {
+        let account = self.account.as_deref();
+        self.out_full || account.is_some_and(SendAccount::is_exhausted)
     }
 
     /// Returns the account that has to pay for queuing `frames`, if any.

@@ -20,8 +20,11 @@ const CONNECTION_BYTES: usize = 16 << 10;
 const SMALL_BYTES: usize = 4 << 10;
 /// An incomplete message of more bytes is given up at `limits.memory_max`.
 const LARGE_BYTES: usize = 16 << 20;
-/// A login with fewer bytes in send queues is not why memory is exhausted, and keeps its peers.
-const MAX_UNREAD_BYTES: usize = 32 << 20;
+/// A login with fewer bytes in send queues is not why memory is scarce.
+const LITTLE_UNREAD_BYTES: usize = 4 << 20;
+/// A login with fewer bytes in send queues never makes a route wait for all its peers. It is above
+/// [`LITTLE_UNREAD_BYTES`], so that one stalled peer does not reach it.
+const MAX_UNREAD_BYTES: usize = 2 * LITTLE_UNREAD_BYTES;
 /// How long a message may keep its login's turn without growing, while another one waits.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -136,13 +139,16 @@ impl SendAccount for PeerMemory {
             || self.account.admit_memory(Claim::Delivery, bytes, priority)
     }
 
+    fn holds_little(&self) -> bool {
+        self.account.held(Resource::SendQueues) < LITTLE_UNREAD_BYTES
+    }
+
+    fn is_exhausted(&self) -> bool {
+        // Each peer takes a message before its queue counts as full, and a login can have many.
+        self.account.held(Resource::SendQueues) > MAX_UNREAD_BYTES && !self.has_room(1, 0)
+    }
+
     fn charge(&self, frames: &mut Frames, bytes: usize) {
-        // A PUSH socket gives each peer a message before its queue counts as full.
-        if self.account.held(Resource::SendQueues) > MAX_UNREAD_BYTES
-            && self.account.memory_room(Priority::Resume) == 0
-        {
-            self.close("its login has no memory for the messages that it does not read");
-        }
         if let Some(last) = frames.as_mut_slice().last_mut() {
             *last = Bytes::from_owner(ChargedFrame {
                 frame: std::mem::take(last),

@@ -51,7 +51,7 @@ impl PubSink {
         let mut stopped = pin!(stop.cancelled());
         loop {
             let peer_drained =
-                socket_context.wait_until(move |core| core.full_peers() < full_peers);
+                socket_context.wait_for_room(move |core| core.full_peers() < full_peers);
             // Not `biased`, so that subscription events and deliveries cannot starve each other.
             tokio::select! {
                 () = &mut stopped => return,

@@ -56,7 +56,7 @@ impl PushSink {
                     break;
                 }
                 let writable = socket_context
-                    .wait_until(|core| core.has_send_capacity() || core.connected() == 0);
+                    .wait_for_room(|core| core.has_send_capacity() || core.connected() == 0);
                 let can_continue = tokio::select! {
                     biased;
                     () = stop.cancelled() => false,
