@@ -53,7 +53,7 @@ pub enum Resource {
     Buffers,
     /// The part of `Buffers` that belongs to packets that are still being received.
     Uploads,
-    /// Bytes of the messages in the send queues of ZeroMQ peers.
+    /// Bytes of the messages in the send queues of ZeroMQ peers and AMQP subscribers.
     SendQueues,
     /// Bytes in the store.
     Store,

@@ -1,12 +1,13 @@
 //! Per-link queues for the messages of a fan-out address, where every receiver gets a copy. Also
 //! the byte budget for messages that wait for a client's link credit.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use tokio::sync::mpsc;
-use weida_engine::access::account::{Account, Claim, Priority, Resource};
+use weida_engine::access::account::{Account, Charge, Claim, Priority, Resource};
 
 use super::unsettled::UnsettledDelivery;
 use crate::amqp10::Permissions;
@@ -42,17 +43,20 @@ impl ByteBudget {
         let Some(account) = &self.account else {
             return self.try_reserve_up_to(bytes, MAX_BUFFERED_BYTES);
         };
-        let priority = if self.used.load(Relaxed) == 0 {
-            Priority::Essential
-        } else {
-            Priority::Normal
-        };
-        let fits = account.admit_memory(Claim::Delivery, bytes, priority)
+        let fits = account.admit_memory(Claim::Delivery, bytes, self.priority())
             && self.try_reserve_up_to(bytes, MAX_BUFFERED_BYTES);
         if fits {
             account.resize(Resource::Memory, 0, bytes);
         }
         fits
+    }
+
+    fn priority(&self) -> Priority {
+        if self.used.load(Relaxed) == 0 {
+            Priority::Essential
+        } else {
+            Priority::Normal
+        }
     }
 
     fn try_reserve_up_to(&self, bytes: usize, limit: usize) -> bool {
@@ -71,14 +75,37 @@ impl ByteBudget {
     }
 }
 
-impl Drop for ByteBudget {
-    fn drop(&mut self) {
-        // A copy that is queued while its link detaches is never released.
-        self.release(self.used.load(Relaxed));
+/// The charges for one message, by the address of the account. Its copies share their content, so
+/// each login pays once.
+#[derive(Debug, Default)]
+pub(super) struct CopyCharges(BTreeMap<usize, Arc<Charge>>);
+
+impl CopyCharges {
+    /// Returns the charge for a message of `bytes`, unless `account` has no room for it.
+    fn share(
+        &mut self,
+        account: &Arc<Account>,
+        bytes: usize,
+        priority: Priority,
+    ) -> Option<Arc<Charge>> {
+        let id = Arc::as_ptr(account).addr();
+        if !self.0.contains_key(&id) && !account.admit_memory(Claim::Delivery, bytes, priority) {
+            return None;
+        }
+        let charge = || Arc::new(account.charge(Resource::SendQueues, bytes));
+        Some(Arc::clone(self.0.entry(id).or_insert_with(charge)))
     }
 }
 
-/// The bytes that wait for one link, counted toward its own limit and its client's.
+/// A message in a link's queue.
+#[derive(Debug)]
+struct QueuedCopy {
+    message: Arc<UnsettledDelivery>,
+    _charge: Option<Arc<Charge>>,
+}
+
+/// The bytes that wait for one link, counted toward its own limit and its client's. Their login
+/// pays through [`CopyCharges`].
 #[derive(Debug)]
 struct LinkBudget {
     link: ByteBudget,
@@ -90,7 +117,7 @@ impl LinkBudget {
         if !self.link.try_reserve_up_to(bytes, LINK_BYTES) {
             return false;
         }
-        let fits = self.client.try_reserve(bytes);
+        let fits = self.client.try_reserve_up_to(bytes, MAX_BUFFERED_BYTES);
         if !fits {
             self.link.release(bytes);
         }
@@ -99,7 +126,7 @@ impl LinkBudget {
 
     fn release(&self, bytes: usize) {
         self.link.release(bytes);
-        self.client.release(bytes);
+        self.client.used.fetch_sub(bytes, Relaxed);
     }
 }
 
@@ -116,7 +143,7 @@ pub(crate) struct SubjectFilter {
 /// The sending half of a link's queue of copies.
 #[derive(Debug)]
 pub(super) struct CopySender {
-    sender: mpsc::Sender<Arc<UnsettledDelivery>>,
+    sender: mpsc::Sender<QueuedCopy>,
     topics: SubjectFilter,
     budget: Arc<LinkBudget>,
 }
@@ -124,7 +151,7 @@ pub(super) struct CopySender {
 /// The receiving half of a link's queue of copies.
 #[derive(Debug)]
 pub(crate) struct CopyReceiver {
-    receiver: mpsc::Receiver<Arc<UnsettledDelivery>>,
+    receiver: mpsc::Receiver<QueuedCopy>,
     budget: Arc<LinkBudget>,
 }
 
@@ -163,13 +190,26 @@ impl CopySender {
             && self.topics.permissions.may_receive(address, subject)
     }
 
-    /// Queues a copy. Returns `false` if the queue or the budget is full.
-    pub(super) fn try_send(&self, message: &Arc<UnsettledDelivery>) -> bool {
+    /// Queues a copy. Returns `false` if the queue, the budget or the login's account is full.
+    pub(super) fn try_send(
+        &self,
+        message: &Arc<UnsettledDelivery>,
+        charges: &mut CopyCharges,
+    ) -> bool {
         let bytes = charged_bytes(message);
+        let client = &self.budget.client;
+        let priority = client.priority();
         if !self.budget.try_reserve(bytes) {
             return false;
         }
-        let is_sent = self.sender.try_send(Arc::clone(message)).is_ok();
+        let account = client.account.as_ref();
+        let charge = account.and_then(|account| charges.share(account, bytes, priority));
+        let has_room = account.is_none() || charge.is_some();
+        let copy = QueuedCopy {
+            message: Arc::clone(message),
+            _charge: charge,
+        };
+        let is_sent = has_room && self.sender.try_send(copy).is_ok();
         if !is_sent {
             self.budget.release(bytes);
         }
@@ -182,19 +222,19 @@ impl CopyReceiver {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Arc<UnsettledDelivery>>> {
-        let next = self.receiver.poll_recv(cx);
-        if let Poll::Ready(Some(message)) = &next {
+        let next = ready!(self.receiver.poll_recv(cx)).map(|copy| copy.message);
+        if let Some(message) = &next {
             self.budget.release(charged_bytes(message));
         }
-        next
+        Poll::Ready(next)
     }
 }
 
 impl Drop for CopyReceiver {
     fn drop(&mut self) {
         self.receiver.close();
-        while let Ok(message) = self.receiver.try_recv() {
-            self.budget.release(charged_bytes(&message));
+        while let Ok(copy) = self.receiver.try_recv() {
+            self.budget.release(charged_bytes(&copy.message));
         }
     }
 }
@@ -223,9 +263,29 @@ mod tests {
             }
             reserved
         };
-        assert_eq!(clients.each_ref().map(fill), [8, 1, 1]);
-        drop(clients);
+        let reserved = clients.each_ref().map(fill);
+        assert_eq!(reserved, [8, 1, 1]);
+        for (client, count) in clients.iter().zip(reserved) {
+            client.release(count * (256 << 10));
+        }
         assert_eq!(account.held(Resource::Memory), 0);
+    }
+
+    #[test]
+    fn login_pays_once_for_the_copies_of_a_message() {
+        const MIB: usize = 1 << 20;
+        let accounts = Arc::<Accounts>::default();
+        accounts.set_max_memory(4 * MIB);
+        let account = accounts.get(&Principal::user("ann"));
+        let copies = || {
+            let mut charges = CopyCharges::default();
+            Vec::from_iter((0..100).filter_map(|_| charges.share(&account, MIB, Priority::Normal)))
+        };
+        let messages = [(); 5].map(|()| copies());
+        assert_eq!(messages.each_ref().map(Vec::len), [100, 100, 100, 100, 0]);
+        assert_eq!(account.memory(), 4 * MIB);
+        drop(messages);
+        assert_eq!(account.memory(), 0);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use weida_engine::Outcome;
 
 use super::{BATCH, OutgoingAddress};
 
+use crate::amqp10::routes::listener::copies::CopyCharges;
 use crate::amqp10::routes::listener::unsettled::DeliveryOwner;
 
 impl OutgoingAddress {
@@ -27,9 +28,10 @@ impl OutgoingAddress {
                 let message = Arc::new(message);
                 let mut copies = 0;
                 let mut dropped = 0;
+                let mut charges = CopyCharges::default();
                 self.copies.lock().retain(|receiver| {
                     if receiver.matches(&self.config.address, &message.subject) {
-                        if receiver.try_send(&message) {
+                        if receiver.try_send(&message, &mut charges) {
                             copies += 1;
                         } else if !receiver.is_closed() {
                             self.metrics.slow_subscriber.record(receiver.subscriber());
