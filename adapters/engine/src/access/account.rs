@@ -53,6 +53,8 @@ pub enum Resource {
     Buffers,
     /// The part of `Buffers` that belongs to packets that are still being received.
     Uploads,
+    /// The part of `Memory` that AMQP connections have encoded and not yet written.
+    Output,
     /// Bytes of the messages in the send queues of ZeroMQ peers and AMQP subscribers.
     SendQueues,
     /// Bytes in the store.
@@ -73,7 +75,7 @@ impl Resource {
     /// Describes the limit, with the key that raises it.
     const fn limit(self) -> &'static str {
         match self {
-            Self::Memory | Self::SendQueues => "`limits.memory_high`",
+            Self::Memory | Self::Output | Self::SendQueues => "`limits.memory_high`",
             Self::Buffers | Self::Uploads => "`limits.max_held_bytes`",
             Self::Store => "the store (`store.max_bytes`)",
             Self::Sessions => "the sessions (`limits.max_sessions_per_principal`)",

@@ -28,7 +28,7 @@ use weida_net::accept::SessionPermit;
 use weida_net::{DeadlineTimer, TlsClient};
 
 use self::admission::Interrupt;
-use self::memory::STEP_BYTES;
+use self::memory::{OutputRoom, STEP_BYTES};
 use self::unrouted::UnroutedLink;
 use super::attach::LinkAccess;
 use super::login::{self, FailedLogin};
@@ -74,6 +74,7 @@ pub(super) struct Driver<S> {
     session: Option<SessionPermit>,
     /// The charge to the login's account, from the first permission on.
     memory: Option<Charge>,
+    output_room: OutputRoom,
     /// The login's turn to finish a message, and whether the connection waits for it.
     upload: Option<Turn>,
     awaits_upload: bool,
@@ -157,6 +158,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             permit: Arc::new(permit),
             session: None,
             memory: None,
+            output_room: OutputRoom::default(),
             upload: None,
             awaits_upload: false,
             upload_progress: (0, Instant::now()),
@@ -211,10 +213,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             if pending_bytes < MAX_OUTPUT_BYTES && self.outgoing.has_drain_request(&self.connection)
             {
                 // Send the available messages before draining the remaining credit.
+                let has_room = self.output_room.has_room();
                 let next = match drain_deadline {
                     // `unconstrained` keeps tokio's cooperative budget from making a route with
                     // messages look empty.
-                    None => unconstrained(poll_fn(|cx| self.outgoing.poll_next(true, cx)))
+                    None => unconstrained(poll_fn(|cx| self.outgoing.poll_next(has_room, cx)))
                         .now_or_never(),
                     Some(_) => None,
                 };
@@ -274,7 +277,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     Some(completed) => self.finish_attach(completed),
                     None => self.detach_stolen_links(),
                 },
-                next = poll_fn(|cx| self.outgoing.poll_next(may_send, cx)) => {
+                next = poll_fn(|cx| {
+                    // Checked at each poll, because one message wakes all its subscribers.
+                    let may_send = may_send && self.output_room.poll_room(cx);
+                    self.outgoing.poll_next(may_send, cx)
+                }) => {
                     self.outgoing.send(next, &mut self.connection, &self.shared);
                     while self.connection.output().len() < MAX_OUTPUT_BYTES
                         && let Some(next) =

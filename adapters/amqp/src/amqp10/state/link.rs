@@ -330,6 +330,12 @@ impl SenderLink {
         }
     }
 
+    /// Returns the bytes of the messages that wait for the session window.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        let messages = self.sending.iter();
+        messages.map(|message| message.remaining.len()).sum()
+    }
+
     /// Applies the receiver's credit, which is relative to its `delivery-count`.
     pub(super) fn grant(&mut self, flow: &Flow) {
         // Deliveries that the receiver has not seen yet have already used some of the credit.

@@ -14,6 +14,7 @@ use weida_testkit::eventually_some;
 use crate::listener::access::password_config;
 use crate::listener::client::{Client, message};
 use crate::listener::harness::{Harness, TIMEOUT, config};
+use crate::listener::receiving::envelope;
 
 const OVER_LIMIT: Option<&str> = Some("amqp:resource-limit-exceeded");
 
@@ -119,6 +120,28 @@ async fn anonymous_connections_leave_room_for_logins() {
     Client::connect_as(harness.addr, b"\0ann\0pw")
         .await
         .unwrap();
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn deliveries_wait_while_a_login_without_room_leaves_its_output_unread() {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 8);
+    let harness = Harness::start(route_table, config(&[("out", Pattern::Pull)])).await;
+    let mut client = Client::connect(harness.addr).await;
+    client.receiver(0, "out", 9).await.unwrap();
+    let accounts = Arc::clone(harness.security.accounts());
+    accounts.set_max_memory(0);
+    let account = accounts.get(&Principal::anonymous());
+    let unread = account.charge(Resource::Output, 1 << 20);
+
+    let outcome = out.push(envelope("1"));
+    let early = timeout(Duration::from_millis(200), client.receive()).await;
+    assert!(early.is_err(), "the message must wait");
+    drop(unread);
+    let (id, _) = client.receive().await;
+    client.settle(id, DeliveryState::Accepted).await;
+    assert_eq!(timeout(TIMEOUT, outcome).await.unwrap(), Outcome::Accepted);
     harness.stop().await;
 }
 

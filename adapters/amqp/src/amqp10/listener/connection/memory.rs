@@ -1,14 +1,17 @@
 //! Charges a connection, its links and its buffers to the account of its login.
 //!
 //! While the account is full, new links are refused, and a client whose messages wait for a route
-//! gets no further window. Beyond the essential share, reading stops too.
+//! gets no further window. Beyond the essential share, reading stops too, and so does sending
+//! while the login's clients leave their output unread.
 
+use std::pin::Pin;
+use std::task::Context;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::{Instant, sleep};
-use weida_engine::access::account::{Charge, Claim, Priority, TLS_BYTES};
+use tokio::time::{Instant, Sleep, sleep};
+use weida_engine::access::account::{Charge, Claim, Priority, Resource, TLS_BYTES};
 
 use super::{Driver, Interrupt};
 
@@ -20,6 +23,45 @@ const LINK_BYTES: usize = 3 << 10;
 pub(super) const STEP_BYTES: usize = 8 << 10;
 /// How often a connection asks for its turn to finish a message.
 const TURN_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a connection checks whether its login has room to send again.
+const OUTPUT_INTERVAL: Duration = Duration::from_millis(250);
+/// A login with less unwritten output is sent messages even without room, so that routes can drain.
+const MIN_OUTPUT_BYTES: usize = 1 << 20;
+
+/// Keeps a connection from taking messages while its login has no room. Each connection encodes a
+/// copy of its own, so one message can take its size many times.
+#[derive(Debug, Default)]
+pub(super) struct OutputRoom {
+    charge: Option<Charge>,
+    retry: Option<Pin<Box<Sleep>>>,
+}
+
+impl OutputRoom {
+    pub(super) fn has_room(&self) -> bool {
+        self.charge.as_ref().is_none_or(|charge| {
+            let account = charge.account();
+            account.held(Resource::Output) < MIN_OUTPUT_BYTES
+                || account.admit_memory(Claim::Delivery, 1, Priority::of_bytes(charge.amount()))
+        })
+    }
+
+    /// Like [`has_room`](Self::has_room). Without room, the task is woken to ask again.
+    pub(super) fn poll_room(&mut self, cx: &mut Context<'_>) -> bool {
+        while !self.has_room() {
+            let timer = || Box::pin(sleep(OUTPUT_INTERVAL));
+            if self
+                .retry
+                .get_or_insert_with(timer)
+                .poll_unpin(cx)
+                .is_pending()
+            {
+                return false;
+            }
+            self.retry = None;
+        }
+        true
+    }
+}
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     /// Starts to charge the connection. Returns `false` if its login has no room for it.
@@ -32,6 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             .shared
             .account(subject.as_ref().unwrap_or_else(|| client.principal()));
         self.memory = account.charge_connection(self.idle_bytes());
+        self.output_room.charge = Some(account.charge(Resource::Output, 0));
         self.outgoing.set_account(account);
         self.memory.is_some()
     }
@@ -45,10 +88,14 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     /// Updates the charge, even above the login's share.
     pub(super) fn charge_account(&mut self) {
+        let output = self.connection.output().len() + self.connection.unsent_bytes();
+        if let Some(charge) = &mut self.output_room.charge {
+            charge.set(output / STEP_BYTES * STEP_BYTES);
+        }
         let buffers = self.input.bytes.len()
             + self.connection.partial_bytes()
             + self.buffered_bytes()
-            + self.connection.output().len();
+            + output;
         let links = self.links.len() * LINK_BYTES;
         let idle = self.idle_bytes();
         if let Some(memory) = &mut self.memory {

@@ -128,6 +128,20 @@ impl Connection {
             .sum()
     }
 
+    /// Returns the bytes of the outgoing messages that wait for a session window.
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        let links = self
+            .sessions
+            .values()
+            .flat_map(|session| session.links.values());
+        links
+            .map(|link| match link {
+                Link::Sender(link) => link.unsent_bytes(),
+                Link::Attaching { .. } | Link::Receiver(_) | Link::Detaching => 0,
+            })
+            .sum()
+    }
+
     pub(super) fn on_disposition(&mut self, channel: u16, disposition: Disposition) {
         // A sender's disposition needs no action, because we settle first.
         if disposition.role == Role::Sender {
