@@ -191,12 +191,13 @@ impl Accounts {
         self.max_memory.store(bytes, Relaxed);
     }
 
-    /// Records that `bytes` are free. Until the next call, charges take away up to half of that, and
-    /// refunds add to it.
+    /// Records that `bytes` are free. Until the next call, charges take away up to three quarters
+    /// of that, and refunds add to it.
     pub fn set_free_memory(&self, bytes: usize) {
         self.set_max_memory(self.unshared_memory().saturating_add(bytes));
-        // Charges are estimates, and a burst of high ones must not stop the other logins.
-        self.min_free.store(bytes / 2, Relaxed);
+        // Charges are estimates, and a burst of high ones must not stop the other logins. More than
+        // a quarter would let essential claims pass until they have taken more than their share.
+        self.min_free.store(bytes / 4, Relaxed);
     }
 
     /// Returns the bytes that all logins hold, without the queued messages that they may share.
@@ -579,12 +580,20 @@ mod tests {
     }
 
     #[test]
+    fn burst_between_two_measurements_leaves_a_quarter_of_the_free_memory() {
+        let accounts = Arc::<Accounts>::default();
+        accounts.set_free_memory(64 * MIB);
+        let thief = accounts.get(&Principal::user("thief"));
+        assert_eq!(fill(&thief, Priority::Essential), 48);
+    }
+
+    #[test]
     fn only_measured_memory_is_scarce_and_the_largest_login_is_named() {
         let accounts = Arc::<Accounts>::default();
         let [fleet, office] = ["fleet", "office"].map(|name| accounts.get(&Principal::user(name)));
         accounts.set_free_memory(64 * MIB);
         let _estimate = fleet.charge(Resource::Memory, 500 * MIB);
-        assert_eq!(office.memory_room(Priority::Normal), 32 * MIB);
+        assert_eq!(office.memory_room(Priority::Normal), 16 * MIB);
         accounts.set_free_memory(60 * MIB);
         let _queued = office.charge(Resource::Buffers, 59 * MIB);
         assert!(office.admit_memory(Claim::Delivery, MIB, Priority::Normal));
