@@ -18,14 +18,15 @@ use crate::zmtp::Frames;
 const CONNECTION_BYTES: usize = 16 << 10;
 /// An incomplete message of fewer bytes needs no turn.
 const SMALL_BYTES: usize = 4 << 10;
-/// An incomplete message of more bytes is given up at `limits.memory_max`.
+/// An incomplete message of more bytes is given up at `limits.memory_max`, or if it stalls above
+/// `limits.memory_high`.
 const LARGE_BYTES: usize = 16 << 20;
 /// A login with fewer bytes in send queues is not why memory is scarce.
 const LITTLE_UNREAD_BYTES: usize = 4 << 20;
 /// A login with fewer bytes in send queues never makes a route wait for all its peers. It is above
 /// [`LITTLE_UNREAD_BYTES`], so that one stalled peer does not reach it.
 const MAX_UNREAD_BYTES: usize = 2 * LITTLE_UNREAD_BYTES;
-/// How long a message may keep its login's turn without growing, while another one waits.
+/// How long a message may keep its login's turn without growing, while others need the memory.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The memory of one connection.
@@ -102,11 +103,12 @@ impl PeerMemory {
         if incomplete < SMALL_BYTES {
             return true;
         }
+        // Above `limits.memory_high`, the new sessions of all logins are refused.
+        let is_in_the_way = input.turn.as_ref().is_some_and(Turn::is_wanted)
+            || (self.pressure.refuses_sessions() && incomplete > LARGE_BYTES);
         if incomplete != before || input.turn.is_none() {
             input.progress = (incomplete, Instant::now());
-        } else if input.turn.as_ref().is_some_and(Turn::is_wanted)
-            && since.elapsed() >= STALL_TIMEOUT
-        {
+        } else if is_in_the_way && since.elapsed() >= STALL_TIMEOUT {
             return self.close("an incomplete message has stalled and memory is scarce");
         }
         // The size limit can be above the machine's memory.
@@ -155,5 +157,28 @@ impl SendAccount for PeerMemory {
                 _charge: self.account.charge(Resource::SendQueues, bytes),
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weida_engine::Principal;
+    use weida_engine::access::account::Accounts;
+    use weida_engine::adapter::pressure::PressureLevel;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn large_message_that_stalls_is_given_up_only_above_memory_high() {
+        let accounts = Arc::<Accounts>::default();
+        let account = accounts.get(&Principal::anonymous());
+        let pressure = Pressure::default();
+        let peer = PeerMemory::open(account, pressure.clone(), Arc::default()).unwrap();
+        accounts.set_max_memory(0);
+        assert!(peer.charge_input(2 * LARGE_BYTES, 0));
+        tokio::time::advance(STALL_TIMEOUT).await;
+        assert!(peer.charge_input(2 * LARGE_BYTES, 0));
+        pressure.set(PressureLevel::High);
+        assert!(!peer.charge_input(2 * LARGE_BYTES, 0));
     }
 }
