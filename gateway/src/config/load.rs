@@ -28,6 +28,8 @@ pub const DEFAULT_FILE: &str = "gateway.toml";
 const OVERRIDE_PREFIX: &str = "WEIDA_GATEWAY__";
 /// Maximum size of a configuration file. This is enough for a few thousand routes.
 const MAX_FILE_BYTES: u64 = MIB;
+/// After an interrupted edit, a file has room for the new content, and a copy of the old one.
+const MAX_READ_BYTES: u64 = 4 * MAX_FILE_BYTES;
 /// Maximum number of files in `conf.d`.
 const MAX_FILES: usize = 256;
 
@@ -445,7 +447,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| {
         lock_for_reading(&file)?;
-        file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)
+        file.take(MAX_READ_BYTES).read_to_end(&mut bytes)
     });
     if let Err(error) = read {
         let help = match error.kind() {
@@ -457,11 +459,13 @@ fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
         };
         return Err((error.to_string(), help));
     }
-    if bytes.len() as u64 > MAX_FILE_BYTES {
+    let is_cut = bytes.len() as u64 == MAX_READ_BYTES;
+    let bytes = committed(bytes);
+    if is_cut || bytes.len() as u64 > MAX_FILE_BYTES {
         let help = "split it into files in `conf.d`";
         return Err(("it is larger than 1 MiB".to_owned(), help));
     }
-    Ok(committed(bytes))
+    Ok(bytes)
 }
 
 /// Lists the `*.toml` files of `folder`, sorted by name.
@@ -537,5 +541,21 @@ pub fn admin_location(input: &ConfigInput) -> AdminLocation {
         bind,
         token: admin.token,
         uses_tls: section.has("cert_file"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_of_an_interrupted_edit_does_not_count_toward_the_size_limit() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let old = "# a site\n".repeat(100_000);
+        let begin = "\n# weida-gateway: unfinished edit; a copy of the old content follows\n";
+        std::fs::write(&file, format!("{old}{begin}{old}")).unwrap();
+        assert_eq!(read_file(file.path()).unwrap().len(), old.len());
+        std::fs::write(&file, old.repeat(2)).unwrap();
+        assert!(read_file(file.path()).is_err());
     }
 }
