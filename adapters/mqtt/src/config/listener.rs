@@ -74,15 +74,14 @@ pub struct ListenerMqtt {
     pub max_inflight_out: Option<Count<1, 65_534>>,
     /// The failures that a disconnected client's session survives.
     pub durable_sessions: DurableSessions,
-    /// The session expiry of MQTT 3.1.1 clients without Clean Session. The default is
-    /// `session_expiry_max`.
-    pub v3_session_expiry: Option<SessionExpiry>,
     /// The handling of wills at shutdown, for sessions that survive it.
+    #[serde(skip)]
     pub will_on_shutdown: WillOnShutdown,
     /// Which member of a shared subscription gets a message.
     pub share_strategy: ShareStrategy,
     /// When a shared subscription passes a member's unacknowledged QoS 1 messages to the other
     /// members.
+    #[serde(skip)]
     pub reassign: Reassign,
     /// Gives each client its own response topics under `$reply/`.
     pub response_information: bool,
@@ -102,6 +101,7 @@ pub struct ListenerMqtt {
     pub keep_alive_zero: KeepAliveZero,
     /// How long an MQTT 3.1.1 client with a keep-alive interval of 0 may send nothing.
     #[default(Time::new(YEAR))]
+    #[serde(skip)]
     pub idle_max: Time<SECOND, YEAR>,
     /// How long a client may read nothing while data waits for it.
     #[default(Time::new(30 * SECOND))]

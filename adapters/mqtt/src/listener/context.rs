@@ -163,11 +163,7 @@ impl ServerContext {
         match connect.version {
             Version::V5 => connect.properties.session_expiry_secs.unwrap_or_default(),
             Version::V311 if connect.clean_start => 0,
-            Version::V311 => seconds(
-                self.mqtt()
-                    .v3_session_expiry
-                    .or(self.config.options.session_expiry_max),
-            ),
+            Version::V311 => seconds(self.config.options.session_expiry_max),
         }
     }
 

@@ -22,7 +22,7 @@ use crate::broker::session::{Journal, SessionTable};
 use crate::broker::store::OwnerlessQueues;
 use crate::broker::sys::SysTopics;
 use crate::config::{
-    Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign, ShareStrategy,
+    Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, ShareStrategy,
 };
 use crate::listener::{
     BoundListener, BoundSocket, ListenerState, ServerContext, SharedLimits, server_limits,
@@ -94,8 +94,8 @@ struct ListenerGroup {
     replies: Arc<PendingReplies>,
     /// The metrics of the group's first listener.
     metrics: Arc<ListenerMetrics>,
-    /// The shared subscription settings of the group's first listener.
-    share_settings: (ShareStrategy, Reassign),
+    /// The shared subscription strategy of the group's first listener.
+    share_strategy: ShareStrategy,
 }
 
 impl ServerState {
@@ -290,10 +290,7 @@ impl ServerState {
                     router: Arc::new(router),
                     replies: Arc::new(PendingReplies::new(self.gateway)),
                     metrics: Arc::clone(metrics),
-                    share_settings: (
-                        listener.options.mqtt.share_strategy,
-                        listener.options.mqtt.reassign,
-                    ),
+                    share_strategy: listener.options.mqtt.share_strategy,
                 }
             });
         group.clone()
@@ -346,11 +343,7 @@ fn unreloadable_change(
     if previous.config.options.client_id_scope != listener.options.client_id_scope {
         return Some("client_id_scope");
     }
-    let (strategy, reassign) = group.share_settings;
-    if strategy != listener.options.mqtt.share_strategy {
-        return Some("mqtt.share_strategy");
-    }
-    (reassign != listener.options.mqtt.reassign).then_some("mqtt.reassign")
+    (group.share_strategy != listener.options.mqtt.share_strategy).then_some("mqtt.share_strategy")
 }
 
 fn sources(

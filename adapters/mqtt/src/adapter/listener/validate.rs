@@ -113,16 +113,13 @@ fn sessions(
         "add `anonymous_sessions = true` to this listener, or remove \"anonymous\" from `auth`",
     ));
     let problem = store_problem.or(anonymous_problem);
-    for (key, expiry) in [
-        ("session_expiry_max", options.session_expiry_max),
-        ("mqtt.v3_session_expiry", options.mqtt.v3_session_expiry),
-    ] {
-        if let Some((reason, help)) = problem
-            && expiry.is_some_and(|expiry| expiry != SessionExpiry::ZERO)
-        {
-            let message = format!("`{key}` lets sessions outlast their connections, but {reason}");
-            out.error("E055", section.value(key), message, help);
-        }
+    if let Some((reason, help)) = problem
+        && let Some(expiry) = options.session_expiry_max
+        && expiry != SessionExpiry::ZERO
+    {
+        let message =
+            format!("`session_expiry_max` lets sessions outlast their connections, but {reason}");
+        out.error("E055", section.value("session_expiry_max"), message, help);
     }
     if options.anonymous_sessions && !is_anonymous {
         report!(out, warning "W015" at section.key("anonymous_sessions"),
@@ -210,7 +207,6 @@ pub(super) fn groups(spec: &ComponentSpec<MqttListener>, out: &mut Diagnostics) 
             ("client_id_scope", scope_differs),
             ("mqtt.routes_only", a.routes_only != b.routes_only),
             ("mqtt.share_strategy", a.share_strategy != b.share_strategy),
-            ("mqtt.reassign", a.reassign != b.reassign),
             ("mqtt.durable_sessions", is_stored(a) != is_stored(b)),
         ] {
             if differs {
