@@ -28,7 +28,7 @@ name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:5672"
 auth = ["anonymous"]
-amqp = { anonymous_relay = true, reveal_auth_errors = true }
+amqp = { anonymous_relay = true }
 
 [[broker]]
 name = "rabbit"
@@ -170,7 +170,7 @@ fn complete_example_is_valid() {
 
     let listener = component::<Amqp10Listener>(&config).instance();
     assert_eq!(listener.options.amqp.container_id.as_deref(), Some("gw-7"));
-    assert!(listener.options.amqp.reveal_auth_errors);
+    assert!(listener.options.amqp.anonymous_relay);
     assert!((16..=10_000).contains(&listener.common.max_sessions.unwrap().get()));
     let bus = component::<Amqp10Broker>(&config);
     assert_eq!(end_of_route(&bus.sources, "bus-in").config.credit.get(), 64);
@@ -399,7 +399,7 @@ fn errors_name_the_offending_key() {
             "allow_plaintext_password",
         ),
         (
-            "amqp = { anonymous_relay = true, reveal_auth_errors = true }",
+            "amqp = { anonymous_relay = true }",
             "anonymous_sessions = true\namqp.durable_terminus = 'store'\n[store]\n\
              engine = 'memory'",
             "durable_terminus",

@@ -20,13 +20,13 @@ use weida_engine::{Adapter, ComponentContext, Level, report};
 
 use self::component::ListenerHandle;
 use super::server::Server;
+use crate::AMQP;
 use crate::amqp10::acl::AddressPattern;
 use crate::amqp10::config::listener::{
     Config, DurableTerminus, EgressRoute, IngressRoute, ListenerOptions, ListenerSettings,
     SinkConfig, SourceConfig, default_topic, removed_headers, strip_slash,
 };
 use crate::amqp10::termini::TerminusRegistry;
-use crate::{AMQP, check};
 
 const MAX_ADDRESS: usize = 511;
 
@@ -80,10 +80,8 @@ impl Adapter for Amqp10Listener {
         // Otherwise the configuration loader would report `unix-peer` a second time, and suggest a
         // Unix socket.
         common.auth.retain(|method| *method != AuthMethod::UnixPeer);
-        check::length(section, "amqp.container_id", 1..=1024, "E007", out);
         check_durable_links(instance, settings, out);
-        let container_id = &mut instance.options.amqp.container_id;
-        container_id.get_or_insert_with(|| settings.name.to_string());
+        instance.options.amqp.container_id = Some(settings.name.to_string());
         InstanceCaps {
             addresses: Vec::from_iter(bind),
             principals,

@@ -47,6 +47,7 @@ pub struct AmqpOptions {
     pub idle_timeout: Time<SECOND, HOUR>,
     /// How long the broker may take to attach a link.
     #[default(Time::new(10 * SECOND))]
+    #[serde(skip)]
     pub attach_timeout: Time<100, HOUR>,
 }
 

@@ -51,15 +51,14 @@ pub struct AmqpOptions {
     /// How long a client may be silent before its connection is closed.
     #[default(Time::new(30 * SECOND))]
     pub idle_timeout: Time<SECOND, HOUR>,
-    /// The maximum number of connections per user or certificate. The default is
-    /// `limits.max_sessions_per_principal`.
-    pub max_connections_per_principal: Option<Count<1, 1_000_000>>,
     /// Accepts links without an address, whose messages each name one in `to`. Otherwise such a
     /// link can only carry replies.
     pub anonymous_relay: bool,
     /// Reveals to clients whether an address is denied or does not exist.
+    #[serde(skip)]
     pub reveal_auth_errors: bool,
-    /// The container ID. The default is `gateway.name`.
+    /// The container ID, which is `gateway.name`.
+    #[serde(skip)]
     pub container_id: Option<String>,
 }
 

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use weida_engine::access::account::{Account, Resource};
 use weida_engine::access::acl::AclRule;
 use weida_engine::access::auth::{Admission, Identity, LimitReached};
-use weida_engine::config::{AuthMethod, Count};
+use weida_engine::config::AuthMethod;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{ComponentContext, Principal, Reason, Rejection};
 use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
@@ -52,17 +52,13 @@ impl ListenerShared {
 
     /// Counts a session, unless the listener or the principal is at its limit.
     pub(crate) fn open_session(&self, principal: &Principal) -> Option<SessionPermit> {
-        let own_limit = self.config.options.amqp.max_connections_per_principal;
         let limits = SessionLimits::new(
             self.config.max_sessions(),
-            own_limit.map_or_else(|| self.admission.max_per_principal(), Count::get),
+            self.admission.max_per_principal(),
             &self.config.common.auth,
         );
         let limit = match self.sessions.acquire(principal, limits) {
             Ok(permit) => return Some(permit),
-            Err(LimitReached::Principal) if own_limit.is_some() => {
-                LimitReached::Key("amqp.max_connections_per_principal")
-            }
             Err(LimitReached::Principal) => {
                 let accounts = self.cx.security().accounts();
                 accounts.record_refusal(principal, Resource::Sessions);

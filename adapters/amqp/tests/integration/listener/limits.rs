@@ -93,7 +93,7 @@ async fn max_sessions_delays_the_next_client() {
 #[tokio::test]
 async fn connections_are_limited_per_principal() {
     let mut config = password_config();
-    config.listener.options.amqp.max_connections_per_principal = Some(Count::new(2));
+    config.listener.limits.max_sessions_per_principal = Some(Count::new(2));
     let harness = Harness::start(route_table(), config).await;
     let ann = || Client::connect_as(harness.addr, b"\0ann\0pw");
     let first = ann().await.unwrap();
