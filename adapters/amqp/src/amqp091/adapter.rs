@@ -80,7 +80,7 @@ impl Adapter for Amqp091Broker {
     }
 
     fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
-        if sink.reply.is_some() || sink.reply_queue.is_some() {
+        if sink.reply.is_some() {
             Exchange::Request
         } else {
             Exchange::Either

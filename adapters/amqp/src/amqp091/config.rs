@@ -128,8 +128,6 @@ pub struct SinkConfig {
     pub sink_durability: Option<Durability>,
     /// Makes the route carry requests, and selects how replies return. The default is `direct`.
     pub reply: Option<ReplyMode>,
-    /// An existing queue for replies that only this route reads, instead of `reply`.
-    pub reply_queue: Option<String>,
 }
 
 /// How a route prepares its queue or exchange. Nothing is ever changed or deleted.
@@ -147,7 +145,7 @@ pub enum TopologyMode {
 }
 
 /// How the reply to a request returns.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReplyMode {
     /// Through RabbitMQ's direct reply-to.
@@ -156,9 +154,6 @@ pub enum ReplyMode {
     Exclusive,
     /// The requester gets an empty reply once the broker has confirmed the request.
     None,
-    /// Through the queue in [`SinkConfig::reply_queue`].
-    #[serde(skip)]
-    Queue(Box<str>),
 }
 
 /// The properties of a queue.
@@ -213,8 +208,6 @@ pub struct Exchange {
     /// Whether the exchange or queue survives a restart of the broker.
     #[default(true)]
     pub durable: bool,
-    /// Whether the exchange or queue is deleted with its last binding or consumer.
-    pub auto_delete: bool,
     /// Further arguments, such as `alternate-exchange`.
     pub arguments: BTreeMap<String, Argument>,
 }

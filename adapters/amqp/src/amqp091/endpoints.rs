@@ -124,10 +124,7 @@ impl ExchangeSink {
             mandatory: config.mandatory,
             in_flight,
             stored: config.is_durable(),
-            reply: match &config.reply_queue {
-                Some(queue) => ReplyMode::Queue(queue.as_str().into()),
-                None => config.reply.clone().unwrap_or(ReplyMode::Direct),
-            },
+            reply: config.reply.unwrap_or(ReplyMode::Direct),
         }
     }
 }
@@ -253,7 +250,6 @@ impl SinkConfig {
             declared.queues.push(Queue {
                 kind: queue_kind(&properties).unwrap_or_default(),
                 durable: properties.durable,
-                auto_delete: properties.auto_delete,
                 arguments: properties.arguments,
                 ..Queue::new(name)
             });
@@ -283,7 +279,7 @@ impl SinkConfig {
         for key in ["exchange", "declare.type", "bind.key"] {
             check::length(section, key, 0..=MAX_NAME, "E035", out);
         }
-        for key in ["queue", "reply_queue", "bind.queue"] {
+        for key in ["queue", "bind.queue"] {
             check::length(section, key, 1..=MAX_NAME, "E035", out);
         }
         check_mode(self.topology, &["declare", "bind"], section, out);
@@ -303,10 +299,6 @@ impl SinkConfig {
             report!(out, error "E041" at section.value("sink_durability"),
                 "the broker does not store a message that is not persistent";
                 help: "remove `persistent = false`, or remove `sink_durability`");
-        }
-        if self.reply.is_some() && self.reply_queue.is_some() {
-            report!(out, error "E041" at section.key("reply"),
-                "`reply` and `reply_queue` both select how replies return"; help: "remove `reply`");
         }
     }
 

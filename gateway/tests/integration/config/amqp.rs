@@ -580,7 +580,7 @@ fn invalid_declarations_and_likely_mistakes_are_reported() {
     for (to, code) in [
         ("exchange = 'x', bind = { queue = 'amq.q' }", "E035"),
         (
-            "queue = 'q', declare = { type = 'quorum', auto_delete = true }",
+            "queue = 'q', declare = { type = 'quorum', durable = false }",
             "E056",
         ),
         ("exchange = 'x', declare = { type = 'quorum' }", "E008"),

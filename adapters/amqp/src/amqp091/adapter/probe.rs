@@ -6,7 +6,7 @@ use weida_engine::adapter::{ComponentError, ProbeResult};
 use super::connector::ConnectorConfig;
 use crate::amqp091::client::topology::{BrokerObject, Topology};
 use crate::amqp091::client::{ClientError, Connection, Pace, open};
-use crate::amqp091::config::{ORIGINAL_EXCHANGE, ReplyMode};
+use crate::amqp091::config::ORIGINAL_EXCHANGE;
 use crate::amqp091::endpoints::QueueSource;
 
 impl ConnectorConfig {
@@ -50,9 +50,6 @@ impl ConnectorConfig {
                 );
             } else if key.is_static() {
                 objects.push((route_name, topology, BrokerObject::Queue(key.as_str())));
-            }
-            if let ReplyMode::Queue(name) = &sink.reply {
-                objects.push((route_name, topology, BrokerObject::Queue(name)));
             }
         }
         objects.retain(|(.., object)| {

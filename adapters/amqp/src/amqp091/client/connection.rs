@@ -261,7 +261,7 @@ impl Channel {
         let options = ExchangeDeclareOptions {
             passive: false,
             durable: exchange.durable,
-            auto_delete: exchange.auto_delete,
+            auto_delete: false,
             internal: false,
             nowait: false,
         };

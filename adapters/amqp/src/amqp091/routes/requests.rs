@@ -32,12 +32,11 @@ impl ReplyConsumer {
     /// Starts to consume the reply address. Returns `None` if the route expects no replies.
     pub(super) async fn open(
         channel: &Channel,
-        mode: &ReplyMode,
+        mode: ReplyMode,
     ) -> Result<Option<Self>, ClientError> {
         let address: Box<str> = match mode {
             ReplyMode::None => return Ok(None),
             ReplyMode::Direct => DIRECT_REPLY_TO.into(),
-            ReplyMode::Queue(name) => name.clone(),
             ReplyMode::Exclusive => {
                 let queue = Queue::temporary();
                 let topology = Topology::Declare(crate::amqp091::Declarations {

@@ -199,7 +199,7 @@ impl ExchangePublisher {
             .await?;
         channel.enable_confirms().await?;
         let replies = if config.route.is_request {
-            ReplyConsumer::open(&channel, &config.reply).await?
+            ReplyConsumer::open(&channel, config.reply).await?
         } else {
             None
         };
