@@ -4,9 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_engine::adapter::RouteEndSpec;
-use weida_engine::config::{
-    Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, YEAR, list_help,
-};
+use weida_engine::config::{Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, list_help};
 use weida_engine::report;
 
 use super::subject::{translate_other_wildcards, widen_partial_wildcards};
@@ -18,6 +16,9 @@ use crate::codec::{QueueGroup, Subject, covers, overlap};
 const SYSTEM_SUBJECTS: [&str; 3] = ["$SYS.>", "$JS.>", "_INBOX.>"];
 /// Maximum number of unacknowledged messages that the adapter tracks per consumer.
 const MAX_UNACKNOWLEDGED: usize = 65_536;
+/// The lowest `max_deliver`. Each restart of the gateway causes one redelivery of every
+/// unacknowledged message.
+const MIN_DELIVERIES: i64 = 5;
 
 const CORE_KEYS: &[&str] = &["queue", "allow_system"];
 const STREAM_KEYS: &[&str] = &[
@@ -27,7 +28,6 @@ const STREAM_KEYS: &[&str] = &[
     "start",
     "ack_wait",
     "max_deliver",
-    "backoff",
     "batch",
 ];
 
@@ -64,9 +64,6 @@ pub struct SourceConfig {
     /// With `stream`: the maximum number of deliveries of a message: at least 5, or -1 for no
     /// limit. The default is the consumer's.
     pub max_deliver: Option<i64>,
-    /// With `stream`: the delays before redeliveries, such as `["1s", "5s"]`. They replace
-    /// `ack_wait`. The default is the consumer's.
-    pub backoff: Vec<Time<SECOND, YEAR>>,
     /// With `stream`: the maximum number of messages in one pull request.
     // Two requests must fit into the client library's subscription buffer.
     #[default(Count::new(64))]
@@ -203,20 +200,12 @@ impl SourceConfig {
                     help: "remove `start`, or {ensure}");
             }
         }
-        if let Some((wait, first)) = self.ack_wait.zip(self.backoff.first())
-            && wait.get() != first.get()
-        {
-            report!(out, error "E041" at section.key("ack_wait"),
-                "`ack_wait` cannot be obeyed, because the delays of `backoff` replace it";
-                help: "remove `ack_wait`");
-        }
-        // Each restart of the gateway causes one redelivery of every unacknowledged message.
-        let minimum = i64::try_from(self.backoff.len().max(4) + 1).unwrap_or(i64::MAX);
-        if let Some(deliveries) = self.max_deliver.filter(|max| *max != -1 && *max < minimum) {
+        let is_too_low = |max: &i64| *max != -1 && *max < MIN_DELIVERIES;
+        if let Some(deliveries) = self.max_deliver.filter(is_too_low) {
             report!(out, error "E056" at section.value("max_deliver"),
                 "`max_deliver = {deliveries}` is too low: it must allow for restarts of the \
-                 gateway, and exceed the number of `backoff` delays";
-                help: "set `max_deliver` to at least {minimum}, or to -1 for no limit");
+                 gateway";
+                help: "set `max_deliver` to at least {MIN_DELIVERIES}, or to -1 for no limit");
         }
     }
 

@@ -232,16 +232,11 @@ fn invalid_nats_consumer_settings_are_rejected() {
     for (keys, code) in [
         ("ack_wait = '1s'", "E007"),
         ("max_deliver = 3", "E056"),
-        (
-            "max_deliver = 5, backoff = ['1s', '2s', '3s', '4s', '5s']",
-            "E056",
-        ),
         ("subject = 'a b'", "E035"),
         ("queue = 'gw'", "E045"),
-        ("backoff = ['10']", "E006"),
+        ("ack_wait = '10'", "E006"),
         ("stream_subjects = ['a']", "E056"),
         ("start = 'new'", "E041"),
-        ("ack_wait = '5s', backoff = ['6s']", "E041"),
         ("bucket = 'B'", "E031"),
     ] {
         assert_eq!(

@@ -467,19 +467,9 @@ fn required_config(spec: &ConsumerSpec) -> Map<String, Value> {
         [one] => set("filter_subject", json!(one)),
         _ => set("filter_subjects", json!(subjects)),
     };
-    match (spec.config.backoff.is_empty(), spec.config.ack_wait) {
-        (true, Some(ack_wait)) => set("ack_wait", nanos(ack_wait.get())),
-        (true, None) => None,
-        // The first backoff delay replaces `ack_wait`.
-        (false, _) => set(
-            "backoff",
-            spec.config
-                .backoff
-                .iter()
-                .map(|delay| nanos(delay.get()))
-                .collect(),
-        ),
-    };
+    if let Some(ack_wait) = spec.config.ack_wait {
+        set("ack_wait", nanos(ack_wait.get()));
+    }
     if let Some(max_deliver) = spec.config.max_deliver {
         set("max_deliver", json!(max_deliver));
     }
