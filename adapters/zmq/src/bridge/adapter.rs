@@ -171,7 +171,6 @@ impl SocketRole for BrokerConfig {
         let timeout = common.connect_timeout.map(|time| time.get());
         socket.connect_timeout = timeout.unwrap_or(Duration::from_secs(10));
         socket.routing_id = options.zmq.routing_id.clone().map(Into::into);
-        socket.probe_router = options.zmq.probe_router;
         socket.security = match (&options.curve, &common.username, &common.password) {
             (Some(curve), ..) => Security::CurveClient {
                 secret: secret_key(curve)?,

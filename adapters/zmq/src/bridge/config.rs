@@ -78,8 +78,6 @@ pub struct Tuning {
     pub bind: OneOrMany<String>,
     /// `dealer` and `req` brokers only: the routing ID to present to a ROUTER.
     pub routing_id: Option<String>,
-    /// `dealer` and `req` brokers only: sends an empty message on every new connection.
-    pub probe_router: bool,
 }
 
 /// A ZeroMQ socket as the source of a route.

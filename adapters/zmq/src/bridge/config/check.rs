@@ -67,7 +67,7 @@ impl TableChecker<'_> {
         options: &mut Options,
     ) -> InstanceCaps {
         let subject = "a ZeroMQ listener";
-        self.reject(&["zmq.bind", "zmq.routing_id", "zmq.probe_router"], subject);
+        self.reject(&["zmq.bind", "zmq.routing_id"], subject);
         self.reject(&["curve.server_key"], subject);
         if common.bind.is_empty() {
             report!(self.out, error "E020" at self.section.value("bind"), "`bind` has no address";
@@ -146,10 +146,7 @@ impl TableChecker<'_> {
         self.reject(&["curve.allowed_keys_file"], subject);
         self.reject(&["proxy", "proxy_password"], subject);
         if options.pattern.socket_type() != SocketType::Dealer {
-            self.reject(
-                &["zmq.routing_id", "zmq.probe_router"],
-                &describe_socket(options),
-            );
+            self.reject(&["zmq.routing_id"], &describe_socket(options));
         }
         if let Some(id) = &options.zmq.routing_id
             && (id.is_empty() || id.len() > 255 || id.starts_with('\0'))
