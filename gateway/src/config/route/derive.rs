@@ -18,6 +18,7 @@ use weida_engine::{
 };
 
 use super::guarantee::RouteDraft;
+use super::settings::MAX_PENDING_REPLIES;
 use super::{
     Buffer, DEAD_LETTER_SUFFIX, DeadLetterOptions, DeadLetterTo, OwnSource, RouteConfig,
     RouteOptions, RouteScope, ends, expressions, paths, timer,
@@ -427,7 +428,7 @@ impl<'a> RouteLoader<'a> {
             allows_own_window: !section.has("max_in_flight"),
             ordering_key,
             headers: options.headers.clone(),
-            max_pending_replies: options.max_pending_replies.get(),
+            max_pending_replies: MAX_PENDING_REPLIES,
             is_two_way: false,
             reverses: Vec::new(),
             dead_letters_of,

@@ -524,10 +524,7 @@ impl RouteDraft {
         }
         if !self.is_request {
             let reason = "the route carries no requests";
-            warn_unused_keys(
-                &["idempotent", "max_pending_replies", "reply_prefix"],
-                reason,
-            );
+            warn_unused_keys(&["idempotent", "reply_prefix"], reason);
         }
         let to = self.one_way().dead_letter_to();
         if matches!(to, DeadLetterTo::Discard | DeadLetterTo::Stop) {

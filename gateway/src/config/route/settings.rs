@@ -12,6 +12,9 @@ use weida_engine::{DeliveryClass, RetainPolicy, Route};
 use super::guarantee::RouteDraft;
 use super::{DeadLetterBounds, DeadLetterTo};
 
+/// Maximum number of requests of one route that wait for a reply.
+pub(super) const MAX_PENDING_REPLIES: usize = 4096;
+
 impl RouteDraft {
     pub(super) fn dead_letter_bounds(&self) -> DeadLetterBounds {
         let mut bounds =
@@ -56,10 +59,7 @@ impl RouteDraft {
             max_message_bytes: route.max_message_bytes,
             max_read_bytes: route.max_message_bytes,
             max_in_flight: if route.is_request {
-                options
-                    .max_in_flight
-                    .get()
-                    .min(options.max_pending_replies.get())
+                options.max_in_flight.get().min(MAX_PENDING_REPLIES)
             } else {
                 options.max_in_flight.get()
             },

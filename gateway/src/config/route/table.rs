@@ -88,7 +88,8 @@ pub struct RouteOptions {
     /// default is `receipt`. For a weida peer it is `accepted`, and for a destination without
     /// confirmations it is `sent`.
     pub ack_on: Option<AckOn>,
-    /// Maximum number of messages that are sent to the destination and not yet acknowledged.
+    /// Maximum number of messages that are sent to the destination and not yet acknowledged. For
+    /// requests, a value above 4096 counts as 4096.
     #[default(Count::new(256))]
     pub max_in_flight: Count<1, 65_536>,
     /// The handling of retained messages.
@@ -102,9 +103,6 @@ pub struct RouteOptions {
     pub topic_mapping: TopicMapping,
     /// Whether a request may be retried even though the destination may already have executed it.
     pub idempotent: bool,
-    /// Maximum number of requests that wait for a reply.
-    #[default(Count::new(4096))]
-    pub max_pending_replies: Count<1, 1_000_000>,
     /// The reply addresses that requesters may choose, by how they start. The default is the
     /// protocol's standard inboxes, if any, or else any address. Names that routes write to are always
     /// excluded, unless a prefix sets a part of them aside.
