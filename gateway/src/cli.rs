@@ -281,7 +281,6 @@ impl GlobalArgs {
         let filter =
             parse_log_filter(level).map_err(|error| terminal::usage(format!("--log: {error}")))?;
         let format = self.log_format.unwrap_or(telemetry.format);
-        logging::set_rate_limit(telemetry.lines_per_second);
         logging::start(filter, format, &registry::adapters())
             .map_err(|error| terminal::fail(&error))?;
         if self.log.is_some() {

@@ -57,8 +57,8 @@ pub use self::route::*;
 pub use self::schema::json_schema;
 pub use self::settings::{CANNOT_APPLY_CODE, needs_restart};
 pub use self::telemetry::{
-    AuditDestination, AuditSettings, FilterError, LINES_PER_SECOND, LogFormat, Otlp, OtlpProtocol,
-    Telemetry, parse_log_filter,
+    AuditDestination, AuditSettings, FilterError, LogFormat, Otlp, OtlpProtocol, Telemetry,
+    parse_log_filter,
 };
 pub(crate) use self::tokens::current_tokens;
 pub use self::tokens::{Role, TokenLine, parse_tokens, token_digest};

@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
-use weida_engine::config::{Count, Diagnostics, FilePath, GIB, KIB, MIB, Ratio, Section, Size};
+use weida_engine::config::{Count, Diagnostics, FilePath, MIB, Ratio, Section};
 use weida_engine::report;
 
 use super::names::warn_unused;
 
-/// The default of `telemetry.log.rate_limit_per_site`.
-pub const LINES_PER_SECOND: u32 = 10;
+/// The size at which the audit log is rotated.
+const AUDIT_ROTATE_BYTES: u64 = 64 * MIB;
 
 /// Logs and traces.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
@@ -37,9 +37,6 @@ struct LogTable {
     level: String,
     /// The format of each line.
     format: LogFormat,
-    /// Maximum rate of lines from one log statement.
-    #[default(format!("{LINES_PER_SECOND}/s"))]
-    rate_limit_per_site: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
@@ -48,10 +45,7 @@ struct AuditTable {
     /// The file, relative to `data_dir`, or `stderr` to write to the log.
     #[default("audit.jsonl")]
     file: String,
-    /// The size at which the file is rotated.
-    #[default(Size::new(64 * MIB))]
-    rotate_bytes: Size<KIB, { 1024 * GIB }>,
-    /// The number of rotated files to keep.
+    /// The number of rotated files to keep. The file is rotated at 64 MiB.
     #[default(Count::new(8))]
     keep: Count<0, 1000>,
 }
@@ -76,8 +70,6 @@ pub struct Telemetry {
     pub format: LogFormat,
     /// The log filter. See [`parse_log_filter`].
     pub level: String,
-    /// Maximum number of lines per second from one log statement.
-    pub lines_per_second: u32,
     /// The collector for spans, if any.
     pub otlp: Option<Otlp>,
 }
@@ -177,17 +169,8 @@ pub(super) fn read(
         report!(out, error "E008" at section.value("log.level"), "invalid log level: {error}";
             help: "write `level = \"info\"`, or a filter such as `\"info,weida_gateway=debug\"`");
     }
-    let rate = log.rate_limit_per_site.strip_suffix("/s");
-    let rate = rate.and_then(|lines| lines.parse().ok());
-    let lines_per_second = rate.filter(|lines| *lines > 0).unwrap_or_else(|| {
-        report!(out, error "E008" at section.value("log.rate_limit_per_site"),
-            "{:?} is not a rate", log.rate_limit_per_site;
-            help: "write at least one line per second, as in `rate_limit_per_site = \"10/s\"`");
-        LINES_PER_SECOND
-    });
     let to = if audit.file == "stderr" {
-        let keys = ["rotate_bytes", "keep"];
-        warn_unused(&section.section("audit"), &keys, "on `stderr`", out);
+        warn_unused(&section.section("audit"), &["keep"], "on `stderr`", out);
         AuditDestination::Stderr
     } else {
         AuditDestination::File(data_dir.join(audit.file))
@@ -195,12 +178,11 @@ pub(super) fn read(
     let telemetry = Telemetry {
         format: log.format,
         level: log.level,
-        lines_per_second,
         otlp: collector(&otlp, &section.section("otlp"), out),
     };
     let audit = AuditSettings {
         to,
-        rotate_bytes: audit.rotate_bytes.as_u64(),
+        rotate_bytes: AUDIT_ROTATE_BYTES,
         keep: audit.keep.get(),
     };
     (telemetry, audit)

@@ -385,7 +385,6 @@ impl Gateway {
         self.access.reload(&config.admin);
         next.admin_tls.into_iter().for_each(PreparedTls::commit);
         logging::set_configured_filter(&config.telemetry.level);
-        logging::set_rate_limit(config.telemetry.lines_per_second);
         self.tracer.configure(config.telemetry.otlp.as_ref());
         self.config = config;
         self.files = next.files;

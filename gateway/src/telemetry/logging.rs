@@ -23,7 +23,6 @@ use crate::config::LogFormat;
 
 pub use level::{OverrideError, override_for};
 pub(crate) use level::{pin_filter, set_configured_filter, tick};
-pub(crate) use rate_limit::set_rate_limit;
 pub(crate) use sink::BackgroundWriter;
 
 /// Formats an error and its causes as one line.

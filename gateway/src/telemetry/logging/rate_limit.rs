@@ -5,8 +5,8 @@
 //! `debug` and `trace` are not limited.
 //!
 //! # Limits
-//! Each call site has a token bucket with the rate `telemetry.log.rate_limit_per_site` and a burst
-//! of [`BURST_SECONDS`]. The number of call sites is fixed at compile time.
+//! Each call site has a token bucket with the rate [`LINES_PER_SECOND`] and a burst of
+//! [`BURST_LINES`]. The number of call sites is fixed at compile time.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,10 +20,10 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::config::LINES_PER_SECOND;
-
-/// The burst size of a call site, in seconds of its rate.
-const BURST_SECONDS: f64 = 10.0;
+/// The rate at which one call site may log.
+const LINES_PER_SECOND: f64 = 10.0;
+/// The number of lines that one call site may log at once.
+const BURST_LINES: f64 = 100.0;
 
 static SITES: LazyLock<Mutex<CallSites>> = LazyLock::new(Mutex::default);
 
@@ -69,12 +69,6 @@ pub(super) fn admit(metadata: &Metadata<'_>) -> Option<u64> {
     sites.admit(metadata.callsite(), name, Instant::now())
 }
 
-/// Sets the rate limit of every call site.
-pub(crate) fn set_rate_limit(lines_per_second: u32) {
-    let mut sites = SITES.lock();
-    sites.per_second = Some(lines_per_second);
-}
-
 /// Returns the number of lines suppressed since startup.
 pub(super) fn total() -> u64 {
     SITES.lock().total_suppressed
@@ -88,7 +82,6 @@ pub(super) fn take_summary() -> Vec<(String, u64)> {
 #[derive(Debug, Default)]
 struct CallSites {
     buckets: HashMap<Identifier, CallSite>,
-    per_second: Option<u32>,
     total_suppressed: u64,
 }
 
@@ -111,17 +104,15 @@ impl CallSites {
         name: impl FnOnce() -> String,
         now: Instant,
     ) -> Option<u64> {
-        let per_second = f64::from(self.per_second.unwrap_or(LINES_PER_SECOND));
-        let burst = per_second * BURST_SECONDS;
         let site = self.buckets.entry(site).or_insert_with(|| CallSite {
             name: name(),
-            tokens: burst,
+            tokens: BURST_LINES,
             at: now,
             unreported: 0,
             suppressed: 0,
         });
-        let refill = now.saturating_duration_since(site.at).as_secs_f64() * per_second;
-        site.tokens = (site.tokens + refill).min(burst);
+        let refill = now.saturating_duration_since(site.at).as_secs_f64() * LINES_PER_SECOND;
+        site.tokens = (site.tokens + refill).min(BURST_LINES);
         site.at = now;
         if site.tokens >= 1.0 {
             site.tokens -= 1.0;
@@ -183,9 +174,8 @@ mod tests {
             (sites.take_summary().len(), sites.total_suppressed),
             (0, 1880)
         );
-        sites.per_second = Some(2);
-        let next =
-            [(); 3].map(|()| sites.admit(first(), String::new, later + Duration::from_secs(1)));
+        let last = later + Duration::from_millis(250);
+        let next = [(); 3].map(|()| sites.admit(first(), String::new, last));
         assert_eq!(next, [Some(980), Some(0), None]);
     }
 }

@@ -4,14 +4,14 @@ use crate::common::running::{BlockingGateway, MQTT, wait_until};
 
 #[test]
 fn log_line_is_one_flat_json_object() {
-    let mut gateway = BlockingGateway::run(&format!(
-        "{MQTT}[telemetry.log]\nrate_limit_per_site = '1/s'"
-    ));
+    let mut gateway = BlockingGateway::run(MQTT);
     // Repeat until the call site has exceeded its rate limit and logs again.
     wait_until(|| {
-        let mut client = gateway.client("rude");
-        client.send(0, b"");
-        client.receive(0xE0);
+        for _ in 0..20 {
+            let mut client = gateway.client("rude");
+            client.send(0, b"");
+            client.receive(0xE0);
+        }
         gateway
             .log()
             .iter()
