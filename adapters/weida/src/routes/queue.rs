@@ -53,26 +53,47 @@ pub(super) type Queue = weida_broker::Queue<EnvelopeCodec>;
 /// Keeps a queue running. Its sinks and endpoints each hold one.
 pub(super) struct QueueLease {
     pub(super) queue: Arc<Queue>,
-    /// The site that the queue is for, or that has consumed it first.
-    pub(super) site: Mutex<Option<Fingerprint>>,
-    /// The token with which a gateway has last asked for the state of the routes' sources.
-    resync_token: Mutex<Option<u64>>,
-    /// The same for each durable subscription, with its filter, by its path.
-    subscription_tokens: Mutex<BTreeMap<String, (u64, String)>>,
+    /// Never held during a call to the queue or to a route, or together with another lease's.
+    pub(super) consumers: Mutex<Consumers>,
     /// The ordering keys whose messages wait in their routes, because the queue has refused one.
+    /// Held during calls to those routes, but never together with `consumers`.
     refused: Mutex<HashMap<RouteId, (Completer, HashSet<u64>)>>,
-    /// When a site last received a part of a large message, or else when the queue started.
-    pub(super) progress_at: Mutex<Instant>,
-    /// When the queue was last seen with a consumer.
-    connected_at: Mutex<Option<Instant>>,
-    /// Each route that is consuming the queue holds a clone.
-    pub(super) own_consumers: Arc<()>,
     store: Arc<GatewayStore>,
     metrics: QueueMetrics,
     _running: DropGuard,
 }
 
+/// What the gateway knows about the consumers of a queue.
+pub(super) struct Consumers {
+    /// The site that the queue is for, or that has consumed it first.
+    pub(super) site: Option<Fingerprint>,
+    /// The token with which a gateway has last asked for the state of the routes' sources.
+    resync_token: Option<u64>,
+    /// The same for each durable subscription, with its filter, by its path.
+    subscription_tokens: BTreeMap<String, (u64, String)>,
+    /// When a site last received a part of a large message, or else when the queue started.
+    pub(super) progress_at: Instant,
+    /// When the queue was last seen with a consumer.
+    connected_at: Option<Instant>,
+    /// How many consumers are routes of this gateway.
+    own_routes: usize,
+}
+
+/// Counts a route of this gateway as a consumer until it is dropped.
+pub(super) struct OwnConsumer<'a>(&'a QueueLease);
+
+impl Drop for OwnConsumer<'_> {
+    fn drop(&mut self) {
+        self.0.consumers.lock().own_routes -= 1;
+    }
+}
+
 impl QueueLease {
+    pub(super) fn add_own_consumer(&self) -> OwnConsumer<'_> {
+        self.consumers.lock().own_routes += 1;
+        OwnConsumer(self)
+    }
+
     /// Returns the outcome of a message that the queue has committed.
     pub(super) fn stored(&self) -> Outcome {
         if self.store.storage.is_durable() {
@@ -102,6 +123,36 @@ impl QueueLease {
         });
         total
     }
+
+    /// Records whether the queue's site is connected, and returns the state of the queue.
+    fn sample_site(&self) -> SiteQueue {
+        let stats = self.queue.stats();
+        let is_loaded = self.queue.is_loaded();
+        let stalled_for = self.queue.stalled_for();
+        let is_refusing = !self.refused.lock().is_empty();
+        let mut consumers = self.consumers.lock();
+        // No site can consume a queue that is loading.
+        if !is_loaded {
+            consumers.progress_at = Instant::now();
+        }
+        if stats.consumers > 0 {
+            consumers.connected_at = Some(Instant::now());
+        }
+        let since_progress = consumers.progress_at.elapsed();
+        let absent_for = match consumers.connected_at {
+            Some(at) => at.elapsed(),
+            // The backlog is from before a restart, which the site may not have noticed yet.
+            None if stats.oldest_age > Some(since_progress) => Duration::ZERO,
+            None => since_progress,
+        };
+        SiteQueue {
+            messages: stats.messages,
+            bytes: stats.bytes,
+            stalled_for: stalled_for.min(since_progress),
+            absent_for,
+            is_refusing,
+        }
+    }
 }
 
 impl FanOut for QueueLease {
@@ -114,7 +165,7 @@ impl FanOut for QueueLease {
     }
 
     fn peers(&self) -> usize {
-        let own = Arc::strong_count(&self.own_consumers) - 1;
+        let own = self.consumers.lock().own_routes;
         let consumers = usize::try_from(self.queue.stats().consumers);
         consumers.unwrap_or(usize::MAX).saturating_sub(own)
     }
@@ -152,8 +203,9 @@ impl ServedQueue {
         let all = self.lease.queue.subscriptions();
         let paths: HashSet<_> = all.iter().map(|info| &info.path).collect();
         self.lease
-            .subscription_tokens
+            .consumers
             .lock()
+            .subscription_tokens
             .retain(|path, _| paths.contains(path));
         let own = all
             .iter()
@@ -170,14 +222,15 @@ impl ServedQueue {
         let is_new = if let Some(info) = &self.subscription {
             let token = token.wrapping_add(info.stats.overflowed);
             let request = (token, info.filter.clone().unwrap_or_default());
-            let mut tokens = self.lease.subscription_tokens.lock();
+            let tokens = &mut self.lease.consumers.lock().subscription_tokens;
             tokens.insert(info.path.clone(), request.clone()) != Some(request)
         } else {
             let stats = self.lease.queue.stats();
             let token = token.wrapping_add(stats.overflowed);
             // Competing consumers would get what only this one has asked for.
             let has_competitors = !self.is_for_one_peer && stats.consumers > 1;
-            !has_competitors && self.lease.resync_token.lock().replace(token) != Some(token)
+            !has_competitors
+                && self.lease.consumers.lock().resync_token.replace(token) != Some(token)
         };
         if is_new {
             for resync in &self.resyncs {
@@ -391,7 +444,7 @@ impl ActiveQueues {
                     .insert(Arc::clone(&config.path), Arc::clone(&lease));
             }
             if config.site.is_some() {
-                *lease.site.lock() = config.site;
+                lease.consumers.lock().site = config.site;
             }
             let resyncs = (config.routes.iter())
                 .map(|(route, _)| Arc::clone(self.resyncs.entry(route.id().clone()).or_default()));
@@ -442,11 +495,12 @@ impl ActiveQueues {
         let mut backlogs = HashMap::new();
         for ServedQueue { lease, .. } in &self.served {
             let waiting = lease.count_waiting();
+            let site = lease.consumers.lock().site;
             if lease.queue.kind() == QueueKind::Subscriptions {
                 for subscription in lease.queue.subscriptions() {
                     *backlogs.entry(subscription.owner).or_default() += subscription.stats.messages;
                 }
-            } else if let Some(site) = *lease.site.lock() {
+            } else if let Some(site) = site {
                 *backlogs.entry(site).or_default() += lease.queue.stats().messages + waiting;
             }
         }
@@ -461,31 +515,7 @@ impl ActiveQueues {
             return;
         };
         let (used, capacity) = first.store.storage.store_usage().unwrap_or((0, u64::MAX));
-        let queues = Vec::from_iter(leases.clone().map(|lease| {
-            let stats = lease.queue.stats();
-            // No site can consume a queue that is loading.
-            if !lease.queue.is_loaded() {
-                *lease.progress_at.lock() = Instant::now();
-            }
-            let since_progress = lease.progress_at.lock().elapsed();
-            let mut connected_at = lease.connected_at.lock();
-            if stats.consumers > 0 {
-                *connected_at = Some(Instant::now());
-            }
-            let absent_for = match *connected_at {
-                Some(at) => at.elapsed(),
-                // The backlog is from before a restart, which the site may not have noticed yet.
-                None if stats.oldest_age > Some(since_progress) => Duration::ZERO,
-                None => since_progress,
-            };
-            SiteQueue {
-                messages: stats.messages,
-                bytes: stats.bytes,
-                stalled_for: lease.queue.stalled_for().min(since_progress),
-                absent_for,
-                is_refusing: !lease.refused.lock().is_empty(),
-            }
-        }));
+        let queues = Vec::from_iter(leases.clone().map(|lease| lease.sample_site()));
         for (lease, limit) in leases.zip(stalled::limits(&queues, used, capacity, self.memory_high))
         {
             lease.queue.give_way(limit);
@@ -512,13 +542,15 @@ impl ActiveQueues {
         let queue = Queue::with_codec(&config.path, config.kind, config.limits(), shared_store);
         let lease = Arc::new(QueueLease {
             queue: Arc::clone(&queue),
-            site: Mutex::default(),
-            resync_token: Mutex::default(),
-            subscription_tokens: Mutex::default(),
+            consumers: Mutex::new(Consumers {
+                site: None,
+                resync_token: None,
+                subscription_tokens: BTreeMap::new(),
+                progress_at: Instant::now(),
+                connected_at: None,
+                own_routes: 0,
+            }),
             refused: Mutex::default(),
-            connected_at: Mutex::default(),
-            own_consumers: Arc::default(),
-            progress_at: Mutex::new(Instant::now()),
             store: Arc::clone(&store),
             metrics: QueueMetrics::new(metrics, &config.path),
             _running: stop.clone().drop_guard(),

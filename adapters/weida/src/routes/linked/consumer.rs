@@ -60,7 +60,7 @@ pub(super) async fn serve(
         }
     };
     if let Some(peer) = peer {
-        served.lease.site.lock().get_or_insert(peer);
+        served.lease.consumers.lock().site.get_or_insert(peer);
     }
     let served = &served.for_consumer(peer, name.as_deref());
     stream.accept();
@@ -125,7 +125,7 @@ async fn advance(
         served.request_resync(token);
     }
     if matches!(event, SenderEvent::Progress) {
-        *served.lease.progress_at.lock() = Instant::now();
+        served.lease.consumers.lock().progress_at = Instant::now();
     }
     let SenderEvent::Settled(messages, verdict) = event else {
         return Ok(());

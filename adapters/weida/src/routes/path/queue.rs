@@ -155,7 +155,7 @@ impl QueueReader {
         let Some(sending) = attached.transpose()? else {
             return Ok(());
         };
-        let _counted = Arc::clone(&served.lease.own_consumers);
+        let _counted = served.lease.add_own_consumer();
         self.source.set_state(ConnectionState::Connected);
         let receiving = async {
             stop.run_until_cancelled(self.receive(served, deliveries))

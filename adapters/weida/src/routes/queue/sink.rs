@@ -131,12 +131,13 @@ impl QueueSink {
         let Ok(lease) = self.select(envelope) else {
             return true;
         };
-        let Some(token) = *lease.resync_token.lock() else {
+        let token = lease.consumers.lock().resync_token;
+        let Some(token) = token else {
             // Without any request, the source has resent a value that it may not have sent before.
             let queues = self.queues.load();
             return queues
                 .values()
-                .any(|other| other.resync_token.lock().is_some());
+                .any(|other| other.consumers.lock().resync_token.is_some());
         };
         let digest = self.sent.digest(envelope, envelope.topic.as_str());
         self.sent.has_value((lease.queue.path(), token), digest)
@@ -144,8 +145,9 @@ impl QueueSink {
 
     /// Records a message that a queue has taken, for each consumer that keeps state.
     fn record(&self, lease: &QueueLease, envelope: &Envelope) -> Vec<SentValue> {
-        let tokens = lease.subscription_tokens.lock();
-        let of_queue = *lease.resync_token.lock();
+        let consumers = lease.consumers.lock();
+        let tokens = &consumers.subscription_tokens;
+        let of_queue = consumers.resync_token;
         if of_queue.is_none() && tokens.is_empty() {
             return Vec::new();
         }
@@ -174,7 +176,7 @@ impl QueueSink {
         let is_replay = envelope.headers.get(QUEUE_HEADER).is_some();
         if Resent::of(envelope).is_some()
             && !is_replay
-            && !lease.subscription_tokens.lock().is_empty()
+            && !lease.consumers.lock().subscription_tokens.is_empty()
         {
             return self.resend(lease, delivery, &converted, uncommitted);
         }
@@ -195,19 +197,23 @@ impl QueueSink {
         let digest = self
             .sent
             .digest(&delivery.envelope, delivery.envelope.topic.as_str());
+        let mut recipients = Vec::new();
+        for (path, request) in &lease.consumers.lock().subscription_tokens {
+            let (_, filter) = request;
+            if !self.sent.has_value((path, request), digest)
+                && weida::filter::matches(converted.topic.as_str(), filter)
+            {
+                recipients.push((path.clone(), request.clone()));
+            }
+        }
         let mut copies = Vec::new();
         let mut result = Ok(());
-        for subscriber @ (path, (_, filter)) in lease.subscription_tokens.lock().iter() {
-            if self.sent.has_value(subscriber, digest)
-                || !weida::filter::matches(converted.topic.as_str(), filter)
-            {
-                continue;
-            }
+        for (path, request) in &recipients {
             let mut copy = converted.clone();
             // At the size limit, every subscription gets the copy.
             let _: Result<(), _> = copy.headers.push(SUBSCRIPTION_HEADER, path.as_str());
             match lease.queue.offer(Arc::new(copy)) {
-                Ok(commit) => copies.push((commit, self.sent.record(subscriber, digest))),
+                Ok(commit) => copies.push((commit, self.sent.record((path, request), digest))),
                 Err(OfferError::SubscriptionGone) => {}
                 Err(error) => result = Err(error),
             }
