@@ -1,16 +1,10 @@
 //! Graceful shutdown within `drain_timeout`.
 //!
-//! | Step | Until | Action |
-//! | --- | --- | --- |
-//! | 1 | `drain_delay` | The gateway reports that it is not ready, but keeps serving. |
-//! | 2 | half of the remaining time | Listeners report their clients as disconnected. Routes to brokers, clients and other routes stop reading, and deliver their buffered messages. |
-//! | 3 | 1 s before the deadline | Listeners and brokers stop reading. Routes to weida deliver their buffered messages. |
-//! | 4 | the deadline | Clients are disconnected, the routes close, and weida peers are disconnected. |
-//!
-//! The process performs step 1, and the topology performs the others.
+//! For `drain_delay`, the process reports that it is not ready, but keeps serving. The topology
+//! then stops in stages. The function `stages` lists them in order, with their deadlines.
 //!
 //! Messages that are still undelivered at the deadline are counted in the [`DrainReport`]. A second
-//! signal ends all steps at once.
+//! signal ends all stages at once.
 
 use std::fmt;
 use std::future::Future;
@@ -23,13 +17,55 @@ use weida_engine::TaskScope;
 use weida_engine::adapter::{DrainPhases, RoleKind};
 
 use super::Topology;
-use crate::monitor::GatewayState;
+use crate::monitor::{GatewayState, Totals};
 use crate::route::{RouteHandle, writers_first};
 
 /// The time that is reserved for disconnecting clients and peers.
 const DISCONNECT_TIME: Duration = Duration::from_secs(1);
 /// How long the last tasks may take to close their connections, even after the deadline.
 const CLOSE_TIME: Duration = Duration::from_millis(250);
+
+/// A step of the shutdown.
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    /// Listeners report their clients as disconnected.
+    NotifyComponents,
+    /// Timers, the sources of weida routes and the routes with no weida end stop reading.
+    StopSources,
+    /// Routes to brokers, clients and other routes deliver their buffered messages.
+    EmptyRoutesToComponents,
+    /// Listeners and brokers stop reading.
+    StopComponents,
+    /// Routes to weida deliver their buffered messages. A reader whose destination has stopped
+    /// spools what it still gets.
+    EmptyRemainingRoutes,
+    /// Clients are disconnected, and the components' tasks end.
+    JoinComponents,
+    /// The routes complete their remaining messages, and send weida's delivery reports for them.
+    CloseRoutes,
+    /// Weida peers are disconnected.
+    DisconnectPeers,
+}
+
+/// Returns the stages in order, each with the time at which it stops waiting.
+fn stages(start: Instant, timeout: Duration) -> [(Stage, Instant); 9] {
+    let deadline = start + timeout;
+    // A slow subscriber must not use up the time needed to deliver what publishers have sent.
+    let halfway = deadline - timeout / 2;
+    let soft_deadline = deadline - DISCONNECT_TIME.min(timeout / 2);
+    [
+        (Stage::NotifyComponents, start + timeout / 4),
+        (Stage::StopSources, halfway),
+        (Stage::EmptyRoutesToComponents, halfway),
+        (Stage::StopComponents, halfway),
+        (Stage::EmptyRemainingRoutes, soft_deadline),
+        (Stage::JoinComponents, deadline),
+        // A component may push messages that it has already read until its task exits.
+        (Stage::EmptyRemainingRoutes, soft_deadline),
+        (Stage::CloseRoutes, deadline),
+        (Stage::DisconnectPeers, deadline),
+    ]
+}
 
 /// The result of a shutdown.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -73,16 +109,60 @@ impl fmt::Display for DrainReport {
     }
 }
 
+/// The routes of a shutdown. In each list, the writers of a path come before its readers.
+#[derive(Debug, Default)]
+struct RouteGroups {
+    /// Includes the routes that a reload has removed and that still have messages.
+    all: Vec<Arc<RouteHandle>>,
+    readers: Vec<Arc<RouteHandle>>,
+    from_peers: Vec<Arc<RouteHandle>>,
+    /// Those that are in neither `readers` nor `from_peers`.
+    others: Vec<Arc<RouteHandle>>,
+    /// Those of `others` that must be empty before the components stop.
+    non_weida: Vec<Arc<RouteHandle>>,
+}
+
+impl RouteGroups {
+    fn new(routes: &[Arc<RouteHandle>]) -> Self {
+        let mut groups = Self::default();
+        for route in writers_first(routes) {
+            let config = route.config();
+            if config.is_reader() {
+                groups.readers.push(Arc::clone(&route));
+            } else if config.is_from_peer() {
+                groups.from_peers.push(Arc::clone(&route));
+            } else {
+                groups.others.push(Arc::clone(&route));
+                // Without a weida end, the source and the destination stop at the same time. That
+                // includes a route whose path leads to other routes. Routes of dead letters and
+                // replies stay open for the routes that feed them.
+                if (!config.is_to_peer() || config.sink.has_readers)
+                    && !config.carries_dead_letters()
+                    && config.replies_of().is_none()
+                {
+                    groups.non_weida.push(Arc::clone(&route));
+                }
+            }
+            groups.all.push(route);
+        }
+        groups
+    }
+}
+
 /// The tasks and routes that a shutdown stops.
 #[derive(Debug)]
 pub(crate) struct Shutdown {
     state: Arc<GatewayState>,
     phases: Arc<DrainPhases>,
-    components: TaskScope,
-    background: TaskScope,
-    /// The routes that a reload has removed and that still have messages.
-    removed_routes: Vec<Arc<RouteHandle>>,
+    routes: RouteGroups,
+    stop_components: CancellationToken,
     close_routes: CancellationToken,
+    /// Taken by [`Stage::JoinComponents`].
+    components: Option<TaskScope>,
+    /// Taken by [`Stage::DisconnectPeers`].
+    background: Option<TaskScope>,
+    tasks_aborted: usize,
+    before_close: Totals,
 }
 
 impl Topology {
@@ -90,127 +170,135 @@ impl Topology {
     pub(crate) fn into_shutdown(self) -> Shutdown {
         // A listener's port must close when its component stops accepting.
         self.active.sockets.close();
+        let mut routes = self.state.routes().to_vec();
+        routes.extend(self.routes.draining());
         Shutdown {
             state: self.state,
             phases: self.routes.process().shared(),
-            components: self.components,
-            background: self.background,
-            removed_routes: self.routes.draining(),
+            routes: RouteGroups::new(&routes),
+            stop_components: self.components.token().clone(),
             close_routes: self.routes.close.clone(),
+            components: Some(self.components),
+            background: Some(self.background),
+            tasks_aborted: 0,
+            before_close: Totals::default(),
         }
     }
 }
 
 impl Shutdown {
     /// Stops everything within `timeout`. Cancelling `abort` moves the deadline to now.
-    pub(crate) async fn run(self, timeout: Duration, abort: &CancellationToken) -> DrainReport {
-        let state = self.state;
-        let phases = self.phases;
+    pub(crate) async fn run(mut self, timeout: Duration, abort: &CancellationToken) -> DrainReport {
         let start = Instant::now();
-        let deadline = start + timeout;
-        if !state.is_draining() {
-            state.set_draining();
+        if !self.state.is_draining() {
+            self.state.set_draining();
         }
-        // A slow subscriber must not use up the time needed to deliver what publishers have sent.
-        let halfway = deadline - timeout / 2;
-        let soft_deadline = deadline - DISCONNECT_TIME.min(timeout / 2);
-
-        for component in state.components().iter() {
-            wait_until(start + timeout / 4, abort, component.handle.before_drain()).await;
+        for (stage, deadline) in stages(start, timeout) {
+            self.run_stage(stage, deadline, abort).await;
         }
-        let routes = [&state.routes()[..], &self.removed_routes].concat();
-        let routes = writers_first(&routes);
-        let (readers, rest): (Vec<_>, Vec<_>) =
-            routes.iter().partition(|route| route.config().is_reader());
-        let (from_peers, others): (Vec<_>, Vec<_>) = rest
-            .into_iter()
-            .partition(|route| route.config().is_from_peer());
-        // A route with no weida end must be empty before the components stop, because its source
-        // and destination stop at the same time. So must a route whose path leads to other routes.
-        // Routes of dead letters and replies stay open for the routes that feed them.
-        let has_no_weida_end = |route: &&&Arc<RouteHandle>| {
-            let config = route.config();
-            (!config.is_to_peer() || config.sink.has_readers)
-                && !config.carries_dead_letters()
-                && config.replies_of().is_none()
-        };
-        let non_weida_routes: Vec<_> = others.iter().filter(has_no_weida_end).collect();
-        for route in &routes {
-            route.stop_timer();
-            route.engine().drain();
-        }
-        for route in &non_weida_routes {
-            route.engine().set_paused(true);
-        }
-        wait_until(halfway, abort, phases.stop_sources()).await;
-        let running = phases.abort_sources();
-        let mut tasks_aborted = if abort.is_cancelled() { 0 } else { running };
-        wait_until(halfway, abort, async {
-            wait_for_routes(&from_peers).await;
-            for route in &non_weida_routes {
-                route.engine().finished().await;
-            }
-            wait_for_routes(&readers).await;
-        })
-        .await;
-
-        self.components.token().cancel();
-        if state.cluster().is_some() {
-            // The standby waits for this drain, and the listener would wait until its deadline for
-            // publishes that a paused route never admits. Their clients send them again.
-            for route in &non_weida_routes {
-                let from = route.config().from.as_ref();
-                let is_from_listener =
-                    from.is_some_and(|from| from.adapter.role == RoleKind::Listener);
-                if is_from_listener && route.engine().unfinished() == 0 {
-                    route.engine().close();
-                }
-            }
-        }
-        // A reader whose destination has stopped spools what it still gets.
-        let others = [others, readers].concat();
-        wait_until(soft_deadline, abort, wait_for_routes(&others)).await;
-        let stopped = abort.run_until_cancelled(self.components.finish_by(deadline));
-        tasks_aborted += stopped.await.map_or(1, |finished| finished.aborted);
-        // Wait again, because a component may push messages that it has already read until its task
-        // exits.
-        wait_until(soft_deadline, abort, wait_for_routes(&others)).await;
-
-        let before_close = state.totals();
-        self.close_routes.cancel();
-        routes.iter().for_each(|route| route.engine().close());
-        // Closing the routes has completed the remaining messages. Now send the delivery reports
-        // that weida senders requested for them.
-        wait_until(deadline, abort, async {
-            for route in routes.iter() {
-                route.reports().finished().await;
-            }
-        })
-        .await;
-        let now = Instant::now();
-        phases.set_deadline(if abort.is_cancelled() {
-            now
-        } else {
-            // Leave some time for the last transport receipts, even if another component has used
-            // up the whole timeout.
-            deadline.max(now + CLOSE_TIME / 2)
-        });
-        let _: weida_engine::ShutdownSummary = self
-            .background
-            .finish_by(deadline.max(now) + CLOSE_TIME)
-            .await;
-
-        let totals = state.totals();
+        let totals = self.state.totals();
         DrainReport {
             delivered: totals.delivered,
             settled: totals.delivered + totals.not_forwarded,
             spooled: totals.spooled,
-            requeued: totals.requeued.saturating_sub(before_close.requeued),
+            requeued: totals.requeued.saturating_sub(self.before_close.requeued),
             dropped: totals.dropped,
-            unsettled: before_close.unsettled,
-            lost: totals.dropped.saturating_sub(before_close.dropped),
-            tasks_aborted,
+            unsettled: self.before_close.unsettled,
+            lost: totals.dropped.saturating_sub(self.before_close.dropped),
+            tasks_aborted: self.tasks_aborted,
             took: start.elapsed(),
+        }
+    }
+
+    /// Runs one stage. `deadline` and `abort` end its waits, but skip none of its actions.
+    async fn run_stage(&mut self, stage: Stage, deadline: Instant, abort: &CancellationToken) {
+        let routes = &self.routes;
+        match stage {
+            Stage::NotifyComponents => {
+                for component in self.state.components().iter() {
+                    wait_until(deadline, abort, component.handle.before_drain()).await;
+                }
+            }
+            Stage::StopSources => {
+                for route in &routes.all {
+                    route.stop_timer();
+                    route.engine().drain();
+                }
+                for route in &routes.non_weida {
+                    route.engine().set_paused(true);
+                }
+                wait_until(deadline, abort, self.phases.stop_sources()).await;
+                let running = self.phases.abort_sources();
+                if !abort.is_cancelled() {
+                    self.tasks_aborted += running;
+                }
+            }
+            Stage::EmptyRoutesToComponents => {
+                wait_until(deadline, abort, async {
+                    wait_for_routes(&routes.from_peers).await;
+                    for route in &routes.non_weida {
+                        route.engine().finished().await;
+                    }
+                    wait_for_routes(&routes.readers).await;
+                })
+                .await;
+            }
+            Stage::StopComponents => {
+                self.stop_components.cancel();
+                if self.state.cluster().is_some() {
+                    close_empty_listener_routes(&routes.non_weida);
+                }
+            }
+            Stage::EmptyRemainingRoutes => {
+                wait_until(deadline, abort, async {
+                    wait_for_routes(&routes.others).await;
+                    wait_for_routes(&routes.readers).await;
+                })
+                .await;
+            }
+            Stage::JoinComponents => {
+                if let Some(components) = self.components.take() {
+                    let stopped = abort.run_until_cancelled(components.finish_by(deadline));
+                    self.tasks_aborted += stopped.await.map_or(1, |finished| finished.aborted);
+                }
+            }
+            Stage::CloseRoutes => {
+                self.before_close = self.state.totals();
+                self.close_routes.cancel();
+                routes.all.iter().for_each(|route| route.engine().close());
+                wait_until(deadline, abort, async {
+                    for route in &routes.all {
+                        route.reports().finished().await;
+                    }
+                })
+                .await;
+            }
+            Stage::DisconnectPeers => {
+                let now = Instant::now();
+                self.phases.set_deadline(if abort.is_cancelled() {
+                    now
+                } else {
+                    // Leave some time for the last transport receipts, even if another component
+                    // has used up the whole timeout.
+                    deadline.max(now + CLOSE_TIME / 2)
+                });
+                if let Some(background) = self.background.take() {
+                    let _: weida_engine::ShutdownSummary =
+                        background.finish_by(deadline.max(now) + CLOSE_TIME).await;
+                }
+            }
+        }
+    }
+}
+
+/// Shortens the drain for which a standby waits. A listener would wait until its deadline for
+/// publishes that a paused route never admits. Their clients send them again.
+fn close_empty_listener_routes(routes: &[Arc<RouteHandle>]) {
+    for route in routes {
+        let from = route.config().from.as_ref();
+        let is_from_listener = from.is_some_and(|from| from.adapter.role == RoleKind::Listener);
+        if is_from_listener && route.engine().unfinished() == 0 {
+            route.engine().close();
         }
     }
 }
@@ -221,7 +309,7 @@ async fn wait_until(deadline: Instant, abort: &CancellationToken, work: impl Fut
 }
 
 /// Waits until the routes have finished their messages and reports.
-async fn wait_for_routes(routes: &[&Arc<RouteHandle>]) {
+async fn wait_for_routes(routes: &[Arc<RouteHandle>]) {
     for route in routes {
         route.engine().finished().await;
         route.reports().finished().await;
@@ -251,10 +339,13 @@ mod tests {
                 MetricsScope::default(),
             ),
             phases: Arc::default(),
-            components,
-            background: scope(),
-            removed_routes: Vec::new(),
+            routes: RouteGroups::default(),
+            stop_components: components.token().clone(),
             close_routes: CancellationToken::new(),
+            components: Some(components),
+            background: Some(scope()),
+            tasks_aborted: 0,
+            before_close: Totals::default(),
         }
     }
 
