@@ -1,6 +1,5 @@
 //! Sends the messages of one request, and reports their outcomes to the route.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +10,8 @@ use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::REQUEST_FIELDS;
 use weida_engine::metrics::Gauge;
 use weida_engine::{
-    Completer, Delivery, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure, ResponseStatus,
+    Completer, Delivery, DeliveryId, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure,
+    ResponseStatus,
 };
 use weida_net::Disconnect;
 use weida_net::http::{BodyError, HttpError};
@@ -81,6 +81,42 @@ pub(super) struct SentBatch {
     pub(super) failure: Option<Box<Failure>>,
 }
 
+/// The messages of a batch that the route may send again.
+#[derive(Default)]
+struct Retries {
+    keys: FxHashSet<u64>,
+    /// These are reported last, or the route would retry them while their keys are still busy.
+    deferred: Vec<(DeliveryId, Outcome, Reason)>,
+    last_failure: Option<Box<Failure>>,
+}
+
+impl Retries {
+    fn defer(&mut self, message: &Delivery, failure: Box<Failure>) {
+        self.keys.insert(message.key);
+        let reason = failure.reason.clone();
+        self.deferred
+            .push((message.id, failure.outcome.clone(), reason));
+        self.last_failure = Some(failure);
+    }
+
+    /// Takes out the messages that would fail too, or would overtake a failed message.
+    fn hold_back(&mut self, part: &mut Vec<Delivery>, is_ordered: bool) {
+        let Some(failure) = &self.last_failure else {
+            return;
+        };
+        part.retain(|message| {
+            let must_wait = failure.is_outage() || (is_ordered && self.keys.contains(&message.key));
+            if must_wait {
+                self.keys.insert(message.key);
+                let reason = failure.reason.clone();
+                self.deferred
+                    .push((message.id, Outcome::Unavailable, reason));
+            }
+            !must_wait
+        });
+    }
+}
+
 /// Counts messages in the broker's `in_flight` gauge until it is dropped.
 struct InFlight<'a>(&'a Gauge, i64);
 
@@ -107,81 +143,65 @@ impl Sender {
         let count = i64::try_from(messages.len()).unwrap_or(i64::MAX);
         self.in_flight.inc_by(count);
         let _in_flight = InFlight(&self.in_flight, count);
-        let mut failed_keys = FxHashSet::default();
-        let mut last = None::<Box<Failure>>;
-        // These are reported last, or the route would retry them while their keys are still busy.
-        let mut failed = Vec::new();
-        let mut next = Some(Cow::from(&messages));
-        let mut later = Vec::new();
-        while let Some(mut part) = next.take().or_else(|| later.pop()) {
-            if let Some(failure) = &last {
-                // These are not sent, because they would fail too or overtake a failed message.
-                part.to_mut().retain(|message| {
-                    let is_behind = self.is_ordered && failed_keys.contains(&message.key);
-                    let must_wait = is_behind || failure.is_outage();
-                    if must_wait {
-                        failed_keys.insert(message.key);
-                        failed.push((message.id, Outcome::Unavailable, failure.reason.clone()));
-                    }
-                    !must_wait
-                });
-            }
-            if part.iter().any(|message| message.deadline.is_some()) {
-                part.to_mut()
-                    .retain(|message| !self.completer.end_if_overdue(message));
-            }
+        let mut retries = Retries::default();
+        // A stack of the parts that have yet to be sent.
+        let mut parts = vec![messages.clone()];
+        while let Some(mut part) = parts.pop() {
+            retries.hold_back(&mut part, self.is_ordered);
+            part.retain(|message| !self.completer.end_if_overdue(message));
             if part.is_empty() {
                 continue;
             }
             match self.attempt(&target, &part).await {
-                Ok(Answer::Each(failures)) => {
-                    for (message, failure) in part.iter().zip(failures) {
-                        match failure {
-                            None => self.completer.complete([(message.id, Outcome::Accepted)]),
-                            Some(failure) if failure.is_final() => {
-                                self.fail(std::slice::from_ref(message), &failure);
-                            }
-                            Some(mut failure) => {
-                                let reason = failure.reason.clone();
-                                failed.push((message.id, failure.outcome.clone(), reason));
-                                failed_keys.insert(message.key);
-                                failure.pause = failure.pause.max(last.and_then(|last| last.pause));
-                                last = Some(failure);
-                            }
-                        }
-                    }
-                }
                 Ok(Answer::All(outcome)) => {
                     let outcomes = std::iter::repeat_n(outcome, part.len());
                     self.completer
                         .complete(part.iter().map(|sent| sent.id).zip(outcomes));
                 }
+                Ok(Answer::Each(failures)) => self.report_each(&part, failures, &mut retries),
                 Err(failure) if failure.is_outage() => {
                     self.fail(&part, &failure);
-                    failed_keys.extend(part.iter().map(|message| message.key));
-                    last = Some(failure);
+                    retries.keys.extend(part.iter().map(|message| message.key));
+                    retries.last_failure = Some(failure);
                 }
-                Err(failure) if part.len() == 1 && failure.outcome == Outcome::Uncertain => {
-                    failed.push((part[0].id, Outcome::Uncertain, failure.reason.clone()));
-                    failed_keys.insert(part[0].key);
-                    last = Some(failure);
+                Err(_) if part.len() > 1 => {
+                    let second_half = part.split_off(part.len() / 2);
+                    parts.push(second_half);
+                    parts.push(part);
                 }
-                Err(failure) if part.len() == 1 => self.fail(&part, &failure),
-                Err(_) => {
-                    let middle = part.len() / 2;
-                    later.push(Cow::from(part.to_mut().split_off(middle)));
-                    next = Some(part);
-                }
+                Err(failure) if failure.is_final() => self.fail(&part, &failure),
+                Err(failure) => retries.defer(&part[0], failure),
             }
         }
-        drop((next, later));
-        for (id, outcome, reason) in failed {
+        for (id, outcome, reason) in retries.deferred {
             self.completer.fail(id, outcome, reason);
         }
         SentBatch {
             messages,
-            failed_keys,
-            failure: last,
+            failed_keys: retries.keys,
+            failure: retries.last_failure,
+        }
+    }
+
+    /// Handles a response that has an outcome for each message.
+    fn report_each(
+        &self,
+        messages: &[Delivery],
+        failures: Vec<Option<Box<Failure>>>,
+        retries: &mut Retries,
+    ) {
+        for (message, failure) in messages.iter().zip(failures) {
+            match failure {
+                None => self.completer.complete([(message.id, Outcome::Accepted)]),
+                Some(failure) if failure.is_final() => {
+                    self.fail(std::slice::from_ref(message), &failure);
+                }
+                Some(mut failure) => {
+                    let last_pause = retries.last_failure.as_ref().and_then(|last| last.pause);
+                    failure.pause = failure.pause.max(last_pause);
+                    retries.defer(message, failure);
+                }
+            }
         }
     }
 
