@@ -42,6 +42,29 @@ impl FileDigests {
     }
 }
 
+/// Returns the `changed` files that keep their previous content after a reload of all has failed,
+/// or `None` if none can be renewed.
+///
+/// At first all are kept. Each group is tried once, and is renewed if the configuration works with
+/// it and with the groups that were renewed before it.
+pub(super) fn files_to_keep<'a>(
+    changed: &BTreeSet<Vec<&'a Path>>,
+    works_keeping: impl Fn(&[&Path]) -> bool,
+) -> Option<Vec<&'a Path>> {
+    let mut kept = Vec::from_iter(changed.iter().flatten().copied());
+    let mut has_renewed = false;
+    for group in changed {
+        let mut rest = kept.clone();
+        rest.retain(|path| !group.contains(path));
+        // To keep no file is the reload that has already failed.
+        if !rest.is_empty() && works_keeping(&rest) {
+            kept = rest;
+            has_renewed = true;
+        }
+    }
+    has_renewed.then_some(kept)
+}
+
 /// Returns the files that the process reloads when they change. Those of one group must change
 /// together, like a certificate and its key.
 fn groups(config: &Config) -> BTreeSet<Vec<&Path>> {
@@ -87,4 +110,18 @@ fn groups(config: &Config) -> BTreeSet<Vec<&Path>> {
 fn digest(path: &Path) -> Option<[u8; 32]> {
     let bytes = Zeroizing::new(read_small(path, MAX_FILE_BYTES).ok()?);
     Some(Sha256::digest(&*bytes).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_group_of_a_broken_file_is_kept() {
+        let [ca, cert, key, users] = ["ca", "cert", "key", "users"].map(Path::new);
+        let changed = BTreeSet::from([vec![ca], vec![cert, key], vec![users]]);
+        let kept = files_to_keep(&changed, |kept| kept.contains(&key));
+        assert_eq!(kept, Some(vec![cert, key]));
+        assert_eq!(files_to_keep(&changed, |_| false), None);
+    }
 }

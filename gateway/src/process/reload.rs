@@ -19,7 +19,7 @@ use weida_engine::config::{Diagnostic, Diagnostics, Location};
 use weida_engine::{TaskScope, report};
 use weida_net::PreparedTls;
 
-use super::files::FileDigests;
+use super::files::{FileDigests, files_to_keep};
 use super::resources::Resources;
 use super::{RunError, ServiceManager};
 use crate::admin::AccessControl;
@@ -132,22 +132,10 @@ impl Preparer {
     /// Prepares those changes of watched files that work by themselves. A broken certificate must
     /// not keep a deleted password valid.
     fn prepare_usable(&self, config: &Arc<Config>, errors: Vec<Diagnostic>) -> Preparation {
+        let prepare = |kept: &[&Path]| self.prepare_keeping(Trigger::Timer, config, kept);
         let changed = self.files.changed(config);
-        let all = Vec::from_iter(changed.iter().flatten().copied());
-        let mut kept = all.clone();
-        for group in &changed {
-            let mut others = kept.clone();
-            others.retain(|path| !group.contains(path));
-            if !others.is_empty()
-                && self
-                    .prepare_keeping(Trigger::Timer, config, &others)
-                    .is_ok()
-            {
-                kept = others;
-            }
-        }
-        if kept != all
-            && let Ok(Some(mut next)) = self.prepare_keeping(Trigger::Timer, config, &kept)
+        if let Some(kept) = files_to_keep(&changed, |kept| prepare(kept).is_ok())
+            && let Ok(Some(mut next)) = prepare(&kept)
         {
             next.file_errors = errors;
             return Ok(Some(next));
