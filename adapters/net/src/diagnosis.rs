@@ -110,17 +110,13 @@ impl Disconnect {
         }
     }
 
-    fn may_be_first_mistake(&self) -> bool {
+    const fn may_be_first_mistake(&self) -> bool {
         match self.kind {
             DisconnectKind::Handshake | DisconnectKind::Lost | DisconnectKind::ProtocolError => {
                 true
             }
-            // Some servers send `bad_certificate` for a missing certificate too.
-            DisconnectKind::Tls => {
-                let vague = [Self::NO_TLS.reason, Self::REJECTED_CERTIFICATE.reason];
-                self.remedy.is_none() || vague.contains(&self.reason)
-            }
-            _ => self.reason == Self::TIMED_OUT.reason,
+            DisconnectKind::Tls => self.is_vague || self.remedy.is_none(),
+            _ => self.is_vague,
         }
     }
 
@@ -130,6 +126,7 @@ impl Disconnect {
                 reason: mistake.reason,
                 detail: mistake.detail,
                 remedy: mistake.remedy,
+                is_vague: false,
                 ..self
             },
             None => self,

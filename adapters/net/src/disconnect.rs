@@ -97,6 +97,9 @@ pub struct Disconnect {
     pub made_progress: bool,
     /// Whether only one route is affected, so that the broker's status does not change.
     pub is_route_only: bool,
+    /// Whether the description fits several mistakes, which [`diagnose`](Self::diagnose) can tell
+    /// apart.
+    pub is_vague: bool,
     /// The delay before the next attempt.
     pub retry: Retry,
 }
@@ -114,7 +117,8 @@ impl Disconnect {
         DisconnectKind::Unreachable,
         "the server did not respond within connect_timeout",
     )
-    .with_remedy(remedy::START_SERVER);
+    .with_remedy(remedy::START_SERVER)
+    .vague();
 
     /// Creates a transient error. It is retried with backoff, or immediately if it was requested.
     #[must_use]
@@ -127,6 +131,7 @@ impl Disconnect {
             needs_operator: false,
             made_progress: false,
             is_route_only: false,
+            is_vague: false,
             retry: match kind {
                 DisconnectKind::Requested => Retry::Now,
                 _ => Retry::Backoff,
@@ -180,6 +185,12 @@ impl Disconnect {
     #[must_use]
     pub const fn route_only(mut self) -> Self {
         self.is_route_only = true;
+        self
+    }
+
+    /// Sets [`is_vague`](Self::is_vague).
+    pub(crate) const fn vague(mut self) -> Self {
+        self.is_vague = true;
         self
     }
 

@@ -18,17 +18,22 @@ impl Disconnect {
         .broken();
     /// The gateway has started TLS, and the server has answered without it.
     pub const NO_TLS: Self = failure("the server does not use TLS on this port")
-        .with_remedy("In `url`, write the server's TLS port, or the scheme without TLS.");
+        .with_remedy("In `url`, write the server's TLS port, or the scheme without TLS.")
+        .vague();
     /// The server expects TLS, and the gateway has not started it.
     pub const NEEDS_TLS: Self = failure("the server expects TLS on this port")
         .with_remedy("In `url`, write the scheme with TLS, or the server's port without it.");
     pub(crate) const NEEDS_CERTIFICATE: Self = failure("the server requires a client certificate")
         .with_remedy("Set `tls.cert_file` and `tls.key_file` to a certificate that it accepts.");
-    pub(crate) const REJECTED_CERTIFICATE: Self =
-        failure("the server rejected the client certificate").with_remedy(
-            "Put a certificate into `tls.cert_file` that is valid now, and whose issuer the server \
-             trusts.",
-        );
+    /// Some servers send `bad_certificate` for a missing certificate too.
+    pub(crate) const REJECTED_CERTIFICATE: Self = failure(
+        "the server rejected the client certificate",
+    )
+    .with_remedy(
+        "Put a certificate into `tls.cert_file` that is valid now, and whose issuer the server \
+         trusts.",
+    )
+    .vague();
 
     /// Describes the error of a read or write if TLS caused it.
     ///

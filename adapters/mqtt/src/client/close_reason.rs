@@ -21,6 +21,8 @@ pub(super) struct CloseReason {
     pub(super) detail: Option<String>,
     /// What an operator can do about it.
     pub(super) remedy: Option<&'static str>,
+    /// See [`weida_net::Disconnect::is_vague`].
+    pub(super) is_vague: bool,
     /// The broker's Server Reference.
     pub(super) server_reference: Option<Utf8Bytes>,
     /// Whether we close because the broker has left a message unanswered, which is how some
@@ -37,6 +39,7 @@ impl CloseReason {
             code: None,
             detail: None,
             remedy: None,
+            is_vague: false,
             server_reference: None,
             has_unanswered_publish: false,
         }
@@ -57,6 +60,7 @@ impl CloseReason {
         Self {
             detail: failure.detail,
             remedy: failure.remedy,
+            is_vague: failure.is_vague,
             ..Self::new(failure.kind, failure.reason)
         }
     }
@@ -118,6 +122,7 @@ impl CloseReason {
             detail: self.detail.clone(),
             remedy: self.remedy,
             needs_operator,
+            is_vague: self.is_vague,
             ..weida_net::Disconnect::new(self.kind, self.description)
         }
     }
