@@ -59,8 +59,8 @@ pub use self::settings::{
 pub use self::sink::{Call, Completer, Delivery, DeliveryId, SinkHandle};
 pub use self::source::{REMOVED_FILTER, SourceHandle};
 pub use self::spool_lock::SpoolLock;
+use self::state::{CoreLimits, RouteCore, SinkState, SourceId, SourceOptions};
 pub use self::state::{Progress, Status};
-use self::state::{RouteCore, SinkState, SourceId, SourceOptions};
 pub use self::store::{
     DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
@@ -253,11 +253,15 @@ impl Engine {
     /// Creates an engine. It admits nothing until a configuration is activated.
     #[must_use]
     pub fn new(id: RouteId, store: Option<Arc<dyn RouteStore>>) -> Self {
+        Self::with_limits(id, store, CoreLimits::DEFAULT)
+    }
+
+    fn with_limits(id: RouteId, store: Option<Arc<dyn RouteStore>>, limits: CoreLimits) -> Self {
         let now = Instant::now();
         let spool = store.as_ref().map(|store| store.recovered());
         Self(Arc::new(Inner {
             shared: Mutex::new(Shared {
-                core: RouteCore::new(id.clone(), spool, now),
+                core: RouteCore::new(id.clone(), spool, limits, now),
                 filter: None,
                 requests: None,
                 source_state: (ConnectionState::Connected, now),

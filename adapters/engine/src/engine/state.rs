@@ -95,11 +95,32 @@ const BYTES_PER_MARK: usize = 128;
 const MIN_MARKS: usize = 1 << 10;
 const MAX_MARKS: usize = 1 << 17;
 
+/// The limits of a route that no configuration changes. Tests lower them to reach them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CoreLimits {
+    /// The most messages that are spooled in search of a deliverable one.
+    pub(crate) look_ahead: u64,
+    /// A tick visits every key with a state while it holds the route's lock. Each time this many
+    /// add a tick to the interval, so that the other keys keep most of the time.
+    pub(crate) keys_per_tick: usize,
+    /// The most skipped rows that the spool remembers, however many keys may wait.
+    pub(crate) skipped_rows: usize,
+}
+
+impl CoreLimits {
+    pub(crate) const DEFAULT: Self = Self {
+        look_ahead: 10_000,
+        keys_per_tick: 25_000,
+        skipped_rows: usize::MAX,
+    };
+}
+
 /// The state of one route.
 #[derive(Debug)]
 pub(crate) struct RouteCore {
     /// The route's name, for logs.
     pub(crate) name: RouteId,
+    limits: CoreLimits,
     settings: RouteSettings,
     /// The number of the active configuration, which also identifies its sink. 0 before the first
     /// activation.
@@ -375,7 +396,12 @@ enum Row {
 
 impl RouteCore {
     /// Creates a route that is closed until it is configured. `spool` is `None` without a store.
-    pub(crate) fn new(name: RouteId, spool: Option<SpoolContents>, now: Instant) -> Self {
+    pub(crate) fn new(
+        name: RouteId,
+        spool: Option<SpoolContents>,
+        limits: CoreLimits,
+        now: Instant,
+    ) -> Self {
         let mut counters = Counters::default();
         let has_store = spool.is_some();
         let found = spool.unwrap_or_default();
@@ -385,6 +411,7 @@ impl RouteCore {
         counters.received_bytes = found.bytes;
         Self {
             name,
+            limits,
             settings: RouteSettings::default(),
             epoch: 0,
             sink: SinkState::default(),
@@ -448,11 +475,7 @@ impl RouteCore {
         }
         self.spool.set_limits(SpoolLimits {
             keys: new.max_waiting_keys,
-            rows: if cfg!(test) {
-                64
-            } else {
-                new.max_waiting_keys * SKIPPED_ROWS_PER_KEY
-            },
+            rows: (new.max_waiting_keys * SKIPPED_ROWS_PER_KEY).min(self.limits.skipped_rows),
             marks: (new.buffer_bytes / BYTES_PER_MARK).clamp(MIN_MARKS, MAX_MARKS),
         });
         if old.rate != new.rate {
@@ -574,7 +597,7 @@ impl RouteCore {
             self.promote_unwritten(now);
         }
         if self.next_tick.is_none() && self.needs_ticks() {
-            self.next_tick = Some(now + timers::TICK * timers::tick_factor(self.keys.table.len()));
+            self.next_tick = Some(now + timers::TICK * self.tick_factor());
         }
     }
 

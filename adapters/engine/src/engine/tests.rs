@@ -22,6 +22,11 @@ use crate::metrics::RouteState;
 use crate::{Ack, AckAction, DeliveryPlan, DropCause, Keeps, Refusal, SourceMode, Topic, WEIDA};
 
 const SECOND: Duration = Duration::from_secs(1);
+const SMALL_LIMITS: CoreLimits = CoreLimits {
+    look_ahead: 50,
+    keys_per_tick: 500,
+    skipped_rows: 64,
+};
 
 /// A route with a store in memory. A message's tag is its one-byte payload.
 struct Route {
@@ -73,7 +78,11 @@ impl Route {
                 ..SpoolPlan::SPILL
             };
         }
-        let engine = Engine::new("r".into(), Some(Arc::<MemoryRouteStore>::clone(&store)));
+        let engine = Engine::with_limits(
+            "r".into(),
+            Some(Arc::<MemoryRouteStore>::clone(&store)),
+            SMALL_LIMITS,
+        );
         let ends = engine.prepare(settings);
         ends.activate();
         let mut driver = JoinSet::new();

@@ -26,8 +26,6 @@ const SPOOL_KEY_AFTER: Duration = Duration::from_secs(2);
 /// How long a key may wait before its messages are moved to the spool, if it is unknown whether
 /// other keys have consumers.
 const LOOK_AHEAD_AFTER: Duration = Duration::from_secs(10);
-/// The most messages that are spooled in search of a deliverable one.
-const LOOK_AHEAD: u64 = if cfg!(test) { 50 } else { 10_000 };
 /// A key with fewer messages than this is assumed to leave room in its source's window.
 const FEW_MESSAGES: usize = 32;
 /// The first messages of waiting keys may take a quarter of the buffer.
@@ -39,7 +37,7 @@ impl RouteCore {
     /// spool.
     pub(super) fn may_look_ahead(&self) -> bool {
         let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.table.is_empty();
-        let is_spool_small = self.backlog.messages() < LOOK_AHEAD
+        let is_spool_small = self.backlog.messages() < self.limits.look_ahead
             && self.backlog.bytes() < self.settings.buffer_bytes as u64;
         self.sink.has_consumers == Some(true)
             || (!self.settings.fixed_destination && (other_keys_delivering || is_spool_small))
@@ -51,7 +49,7 @@ impl RouteCore {
             // Such an answer may depend on the message, even if all have the same destination.
             Some((WaitCause::Uncertain, _) | (WaitCause::Unavailable, None)) => {
                 let (messages, bytes) = self.backlog.growth();
-                messages < LOOK_AHEAD && bytes < self.settings.buffer_bytes as u64
+                messages < self.limits.look_ahead && bytes < self.settings.buffer_bytes as u64
             }
             Some(
                 (WaitCause::Unavailable, Some(_))

@@ -22,15 +22,6 @@ const SUSPEND_AFTER: Duration = Duration::from_secs(10);
 /// would requeue them again and again.
 const STALLED_AFTER: Duration = Duration::from_secs(15 * 60);
 
-/// A tick visits every key with a state while it holds the route's lock. Each time this many add a
-/// [`TICK`] to the interval, so that the other keys keep most of the time.
-const KEYS_PER_TICK: usize = if cfg!(test) { 500 } else { 25_000 };
-
-/// Returns the interval between two ticks as a multiple of [`TICK`].
-pub(super) fn tick_factor(keys: usize) -> u32 {
-    1 + (keys / KEYS_PER_TICK).min(4) as u32
-}
-
 /// The clock for a route's `timeout`. It is paused while the destination accepts no messages.
 #[derive(Debug)]
 pub(super) struct RouteClock {
@@ -154,9 +145,14 @@ impl RouteCore {
         self.unload_waiting(now);
         self.shed_waiting(now);
         self.evict_unroutable(now);
-        let ticks = tick_factor(self.keys.table.len());
+        let ticks = self.tick_factor();
         self.retry_budget.on_tick(ticks);
         self.update_suspension(now);
+    }
+
+    /// Returns the interval between two ticks as a multiple of [`TICK`].
+    pub(super) fn tick_factor(&self) -> u32 {
+        1 + (self.keys.table.len() / self.limits.keys_per_tick).min(4) as u32
     }
 
     pub(super) fn advance_clock(&mut self, now: Instant) {

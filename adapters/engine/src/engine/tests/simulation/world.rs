@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::history::{CopyNo, Deployment, Event, KEYS, MessageNo, OperatorEvent, SENDERS};
 use crate::engine::state::{RouteCore, SourceId, SourceOptions};
 use crate::engine::store::StoreRequest;
+use crate::engine::tests::SMALL_LIMITS;
 use crate::engine::{
     DeadLetterTarget, Ordering, Overflow, Rate, RouteSettings, SpoolContents, SpoolPlan, Spooling,
     Unroutable, WhenSlow,
@@ -188,7 +189,7 @@ impl World {
             fault,
             trace,
             now,
-            core: RouteCore::new("r".into(), None, now),
+            core: RouteCore::new("r".into(), None, SMALL_LIMITS, now),
             started_at: now,
             history: Vec::new(),
             ends,
@@ -515,7 +516,7 @@ impl World {
             messages: self.rows.len() as u64,
             bytes: self.rows.len() as u64 * 8,
         };
-        self.core = RouteCore::new("r".into(), Some(spool), self.now);
+        self.core = RouteCore::new("r".into(), Some(spool), SMALL_LIMITS, self.now);
         self.source = self.core.add_source(self.options);
         self.counted = (0, 0);
         self.is_asked_to_stop = false;
