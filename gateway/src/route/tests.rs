@@ -26,7 +26,7 @@ use weida_engine::{
 use super::RouteHandle;
 use crate::config::{ConfigInput, load_text};
 use crate::storage::Persistence;
-use crate::storage::tests::{FaultyStore, list};
+use crate::storage::tests::{FaultyStore, list, load_with_small_index};
 
 const SECOND: Duration = Duration::from_secs(1);
 const REJECTED: Outcome = Outcome::Refused(Refusal::Rejected);
@@ -122,8 +122,7 @@ struct TestRoute {
 }
 
 async fn open_persistence(disk: &FaultyStore) -> Persistence {
-    let persistence = Persistence::load(disk.store(), CancellationToken::new());
-    persistence.await.unwrap()
+    load_with_small_index(disk.store()).await
 }
 
 impl TestRoute {

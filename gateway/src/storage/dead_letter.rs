@@ -15,7 +15,7 @@ use weida_engine::engine::{DeadLetter, StoreUnavailable};
 use weida_engine::store::{Batch, StoreClock};
 
 use self::index::ROW_OVERHEAD_BYTES;
-pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage};
+pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage, IndexLimits};
 use super::keys::Table;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, decode_row, encode_row};
@@ -24,8 +24,7 @@ use weida_engine::adapter::DeadLetterOverflow;
 
 /// Maximum number of rows deleted in one batch.
 const DELETE_BATCH_ROWS: usize = 1024;
-/// The most rows and bytes in one scan.
-const PAGE_ROWS: usize = if cfg!(test) { 64 } else { 1024 };
+/// The most bytes in one scan.
 const PAGE_BYTES: usize = 1 << 20;
 /// By default, the dead letters of all routes may take half of the store. Those of one route may take
 /// a sixteenth of it, up to the default `max_bytes`, whatever the others have.
@@ -369,7 +368,8 @@ impl DeadLetterQueue {
         &self,
         numbers: Range<u64>,
     ) -> Result<(Vec<(u64, DeadLetterUsage)>, u64), StoreError> {
-        let (rows, end) = self.scan_rows(numbers, PAGE_ROWS).await?;
+        let page_rows = self.index.lock().limits.page_rows;
+        let (rows, end) = self.scan_rows(numbers, page_rows).await?;
         let usage = |(number, row)| (number, self.index.lock().usage(&row));
         Ok((rows.into_iter().map(usage).collect(), end))
     }

@@ -13,7 +13,7 @@ use weida_engine::store::{Batch, ClockReading, KeyRange, StoreClock, Write};
 use weida_engine::{RouteId, Store, StoreError};
 
 use super::clock;
-use super::dead_letter::{DeadLetterIndex, DeadLetterQueue, SharedRoom};
+use super::dead_letter::{DeadLetterIndex, DeadLetterQueue, IndexLimits, SharedRoom};
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::moves::PendingMoves;
 use super::route_storage::RouteStorage;
@@ -36,6 +36,7 @@ pub struct Persistence {
     store_failed: CancellationToken,
     routes: Mutex<RouteData>,
     dead_letter_room: Arc<SharedRoom>,
+    index_limits: IndexLimits,
     moves: Arc<PendingMoves>,
 }
 
@@ -75,17 +76,19 @@ impl Persistence {
         store: Arc<dyn Store>,
         failed: CancellationToken,
     ) -> Result<Self, StoreError> {
-        Self::load_with(store, failed, StoreClock::start).await
+        Self::load_with(store, failed, StoreClock::start, IndexLimits::default()).await
     }
 
-    /// Like [`load`](Self::load), with another way to start the clock.
+    /// Like [`load`](Self::load), with another way to start the clock, or other limits.
     pub(super) async fn load_with(
         store: Arc<dyn Store>,
         failed: CancellationToken,
         start_clock: fn(Option<ClockReading>) -> StoreClock,
+        index_limits: IndexLimits,
     ) -> Result<Self, StoreError> {
         let mut scanner = TableScanner {
             store: &*store,
+            index_limits,
             damaged: 0,
         };
         let mut recovered = scanner.spools().await?;
@@ -105,6 +108,7 @@ impl Persistence {
             is_durable: true,
             store_failed: failed,
             dead_letter_room: Arc::default(),
+            index_limits,
             routes: Mutex::new(RouteData {
                 recovered,
                 ..RouteData::default()
@@ -208,9 +212,10 @@ impl Persistence {
             return Arc::clone(dead_letters);
         }
         let index = routes.recovered.get_mut(&key);
-        let index = index.map_or_else(DeadLetterIndex::default, |recovered| {
+        let mut index = index.map_or_else(DeadLetterIndex::default, |recovered| {
             std::mem::take(&mut recovered.dead_letters)
         });
+        index.limits = self.index_limits;
         let room = self.is_durable.then(|| Arc::clone(&self.dead_letter_room));
         let dead_letters = DeadLetterQueue::new(self.route_store(&mut routes, route), index, room);
         routes.dead_letters.insert(key, Arc::clone(&dead_letters));
@@ -299,6 +304,7 @@ impl Persistence {
 
 struct TableScanner<'a> {
     store: &'a dyn Store,
+    index_limits: IndexLimits,
     damaged: u64,
 }
 
@@ -347,6 +353,7 @@ impl TableScanner<'_> {
         let table = Table::DeadLetter;
         let mut sampled = 0u64;
         let mut overhead = 0u64;
+        recovered.dead_letters.limits = self.index_limits;
         while recovered.dead_letters.room() > 0 {
             let visit = |_, number, row: Option<(DeadLetterRow<'_>, usize)>| {
                 let index = &mut recovered.dead_letters;

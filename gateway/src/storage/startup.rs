@@ -10,6 +10,7 @@ use weida_engine::{Store, StoreError};
 
 use crate::config::{Config, StoreEngine, StoreSettings};
 use crate::storage::Persistence;
+use crate::storage::dead_letter::IndexLimits;
 use crate::storage::log::{self, OpenError};
 
 /// The open store.
@@ -49,7 +50,8 @@ pub(crate) async fn load(
     } else {
         StoreClock::start
     };
-    let routes = Persistence::load_with(Arc::clone(&store), failed, start_clock)
+    let limits = IndexLimits::default();
+    let routes = Persistence::load_with(Arc::clone(&store), failed, start_clock, limits)
         .await
         .map_err(to_error)?;
     let routes = routes.with_durability(is_durable);

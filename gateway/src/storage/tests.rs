@@ -9,10 +9,12 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::DeadLetterOverflow;
 use weida_engine::engine::{DeadLetter, RouteStore as _, Rows, SpoolContents};
 use weida_engine::store::{
-    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreSpace, StoreStats, Write,
+    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreClock, StoreSpace, StoreStats,
+    Write,
 };
 use weida_engine::{BoxFuture, DropCause, Envelope, Store, StoreError, Topic, WEIDA};
 
+use super::dead_letter::IndexLimits;
 use super::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, StoredDeadLetter};
 use crate::config::DeadLetterBounds;
 
@@ -160,9 +162,19 @@ async fn large_spool_is_summarized_from_a_sample() {
     assert_eq!(open().await.recovered(), expected);
 }
 
+/// Loads a store with an index so small that a few hundred dead letters have a tail.
+pub(crate) async fn load_with_small_index(store: Arc<dyn Store>) -> Persistence {
+    let limits = IndexLimits {
+        max_indexed: 256,
+        page_rows: 64,
+    };
+    let loading =
+        Persistence::load_with(store, CancellationToken::new(), StoreClock::start, limits);
+    loading.await.unwrap()
+}
+
 async fn open(store: Arc<dyn Store>) -> Arc<RouteStorage> {
-    let persistence = Persistence::load(store, CancellationToken::new()).await;
-    persistence.unwrap().route(&"r".into())
+    load_with_small_index(store).await.route(&"r".into())
 }
 
 fn message(topic: &str, bytes: usize) -> Arc<Envelope> {
@@ -259,8 +271,7 @@ async fn dead_letters_of_all_routes_take_half_of_the_store_by_default() {
         max_bytes: Some(356 * 1600),
         ..FaultyStore::new()
     };
-    let persistence = Persistence::load(disk.store(), CancellationToken::new()).await;
-    let persistence = persistence.unwrap();
+    let persistence = load_with_small_index(disk.store()).await;
     for (route, expected) in [("first", 800), ("second", 100)] {
         let storage = persistence.route(&route.into());
         storage.configure(StorageSettings {

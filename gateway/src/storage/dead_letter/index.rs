@@ -16,8 +16,6 @@ use weida_expr::EvalError;
 use crate::config::DeadLetterBounds;
 use crate::storage::row::DeadLetterRow;
 
-/// The most dead letters that are indexed, besides the overflow of queues and uncounted parts.
-const MAX_INDEXED: usize = if cfg!(test) { 256 } else { 16_384 };
 /// The most reasons that are counted in the tail.
 const MAX_TAIL_GROUPS: usize = 1024;
 /// The most parts that do not count toward `max_messages`. It bounds the index, and is more than
@@ -28,9 +26,28 @@ const SCARCE_OVERFLOW_DIVISOR: u64 = 256;
 /// The assumed size of a dead letter without its payload.
 pub(super) const ROW_OVERHEAD_BYTES: u64 = 256;
 
+/// The sizes of an index. Tests lower them to reach the tail.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct IndexLimits {
+    /// The most dead letters that are indexed, besides the overflow of queues and uncounted parts.
+    pub(crate) max_indexed: usize,
+    /// The most rows in one scan of the tail.
+    pub(crate) page_rows: usize,
+}
+
+impl Default for IndexLimits {
+    fn default() -> Self {
+        Self {
+            max_indexed: 16_384,
+            page_rows: 1024,
+        }
+    }
+}
+
 /// In-memory index of a route's dead letters: their row numbers and sizes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DeadLetterIndex {
+    pub(crate) limits: IndexLimits,
     pub(crate) next_number: u64,
     pub(super) rows: BTreeMap<u64, DeadLetterUsage>,
     /// The payload bytes of `rows`.
@@ -145,13 +162,14 @@ impl DeadLetterIndex {
 
     /// Returns how many more dead letters can be indexed.
     pub(crate) fn room(&self) -> usize {
-        MAX_INDEXED.saturating_sub(self.size_of(false).0 - self.tail_size().0)
+        let indexed = self.size_of(false).0 - self.tail_size().0;
+        self.limits.max_indexed.saturating_sub(indexed)
     }
 
     /// Returns where to continue indexing, if the index has room for a good part of the tail.
     pub(super) fn refill_from(&self) -> Option<u64> {
         let start = self.tail_start()?;
-        if self.room() < MAX_INDEXED / 2 {
+        if self.room() < self.limits.max_indexed / 2 {
             return None;
         }
         Some(start)

@@ -8,15 +8,14 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng};
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::CancellationToken;
 use weida_engine::engine::{DeadLetter, RouteStore, Rows};
 use weida_engine::{DropCause, Envelope, Store, Topic};
 use weida_testkit::TIMEOUT;
 use weida_testkit::store_contract::faults::Medium;
 
 use super::{StoreEngine, open, settings};
-use crate::storage::tests::{FaultyStore, list};
-use crate::storage::{DeadLetterQueue, Persistence, RouteStorage};
+use crate::storage::tests::{FaultyStore, list, load_with_small_index};
+use crate::storage::{DeadLetterQueue, RouteStorage};
 
 /// Timeout for one write. Without power, a store may fail or hang.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -29,9 +28,7 @@ struct TestRoute {
 
 impl TestRoute {
     async fn open(store: Arc<dyn Store>) -> Self {
-        let persistence = Persistence::load(store, CancellationToken::new())
-            .await
-            .unwrap();
+        let persistence = load_with_small_index(store).await;
         let spool = persistence.route(&"r".into());
         let dead_letters = Arc::clone(spool.dead_letters());
         Self {
