@@ -1,6 +1,5 @@
 //! Prints the temperatures that MQTT clients publish into a path of a gateway. The argument is the
-//! path's address, which `cargo demo` prints. For another gateway, append the path to the address
-//! from `weida-gateway identity show`.
+//! path's address, which `cargo demo` and `weida-gateway identity show` print.
 #![expect(clippy::print_stdout, reason = "the example prints its result")]
 
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
