@@ -40,11 +40,6 @@ pub(crate) const PATH_NOT_SERVED: Reason = Reason::advised(
     "no route serves the path with the peer's pattern",
     "Correct the path or the pattern at the peers, or add a route for them, and reload.",
 );
-/// A site has sent a message that the route at its path does not take.
-pub(crate) const TOPIC_NOT_TAKEN: Reason = Reason::advised(
-    "the topic does not match `from.topic` of the route at the path",
-    "Widen that route's `from.topic`, and reload, or correct the topics at the sites.",
-);
 /// The longest time between two attempts of a site that does not accept its hub's key.
 pub(crate) const MAX_REFUSED_PAUSE: Duration = Duration::from_mins(10);
 

@@ -164,10 +164,11 @@ fn amqp_client_whose_messages_are_denied_is_not_a_working_client() {
     });
 }
 
-/// A hub whose peers may use every path. The route at `/up` takes only the topic `u`.
+/// A hub whose peers may use every path.
 const HUB: &str = "[[listener]]\nname = 'sites'\nprotocol = 'weida'\nbind = '127.0.0.1:0'
+    max_message_bytes = '4KiB'
     [[acl]]\nprincipals = ['peer:*']\npublish = ['*']
-    [[route]]\nname = 'up'\nfrom = { weida = '/up', topic = 'u' }
+    [[route]]\nname = 'up'\nfrom.weida = '/up'
     to = { weida = '/jobs', pattern = 'queue' }";
 
 fn url(hub: &BlockingGateway, path: &str) -> String {
@@ -186,18 +187,15 @@ fn site_of(hub: &BlockingGateway, path: &str) -> BlockingGateway {
 }
 
 #[test]
-fn hub_that_takes_no_topic_of_its_site_has_an_alarm() {
-    let mut hub = BlockingGateway::new(HUB);
-    hub.start_as(|builder| builder.env("WEIDA_ALARM_TIMER", "3s"));
+fn message_of_a_site_above_the_size_limit_is_shown() {
+    let hub = BlockingGateway::run(HUB);
     let site = site_of(&hub, "/up");
     let mut device = site.client("device");
+    let publish = [&b"\0\x01t\0"[..], &[b'x'; 5000]].concat();
     wait_until(|| {
-        // With QoS 0, the device does not have to wait for the hub.
-        device.send(0x30, b"\0\x01t\0x");
-        hub.has_alarm("clients_refused", "sites")
+        device.send(0x30, &publish);
+        listeners(&hub)[0]["recent_refusals"][0]["cause"] == "too_large"
     });
-    let alarms = hub.get("status")["recent_alarms"].to_string();
-    assert!(alarms.contains("`from.topic`"), "{alarms}");
 }
 
 #[test]

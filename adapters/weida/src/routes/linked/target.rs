@@ -12,10 +12,9 @@ use tokio::time::{Instant, Sleep, sleep};
 use tracing::info;
 use weida_broker::{Codec, ReadError};
 use weida_engine::engine::WhenSlow;
-use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::metrics::RefusedOp;
 use weida_engine::{Ack, AckAction, BoxFuture, Envelope, Outcome, SourceHandle};
 
-use crate::errors::TOPIC_NOT_TAKEN;
 use crate::link::receiver::Target;
 use crate::listener::acl::ListenerPeer;
 use crate::routes::headers::EnvelopeCodec;
@@ -111,12 +110,7 @@ impl Target for RouteTarget {
     }
 
     fn accepts(&self, topic: &str) -> bool {
-        let is_accepted = self.route.accepts(topic);
-        if !is_accepted && let Some(sender) = &self.sender {
-            let reason = Some(TOPIC_NOT_TAKEN);
-            sender.record_refusal(RefusedOp::Publish, RefusedCause::BadName, topic, reason);
-        }
-        is_accepted
+        self.route.accepts(topic)
     }
 
     fn reject(&mut self, error: ReadError, lost: Option<Envelope>) {
