@@ -49,6 +49,8 @@ pub enum Resource {
     /// the buffers that no other resource counts. In a refusal, the login's whole
     /// [sum](Account::memory).
     Memory,
+    /// [`TLS_BYTES`] for each TLS connection.
+    Tls,
     /// Bytes of queued MQTT messages and buffers.
     Buffers,
     /// The part of `Buffers` that belongs to packets that are still being received.
@@ -75,7 +77,7 @@ impl Resource {
     /// Describes the limit, with the key that raises it.
     const fn limit(self) -> &'static str {
         match self {
-            Self::Memory | Self::Output | Self::SendQueues => "`limits.memory_high`",
+            Self::Memory | Self::Tls | Self::Output | Self::SendQueues => "`limits.memory_high`",
             Self::Buffers | Self::Uploads => "`limits.max_held_bytes`",
             Self::Store => "the store (`store.max_bytes`)",
             Self::Sessions => "the sessions (`limits.max_sessions_per_principal`)",
@@ -344,7 +346,10 @@ impl Account {
         // The sum wraps too, which subtracts.
         let change = new.wrapping_sub(old);
         self.held[resource as usize].fetch_add(change, Relaxed);
-        if matches!(resource, Resource::Memory | Resource::RetainedBytes) {
+        if matches!(
+            resource,
+            Resource::Memory | Resource::Tls | Resource::RetainedBytes
+        ) {
             self.accounts.memory.fetch_add(change, Relaxed);
         }
     }
@@ -353,6 +358,7 @@ impl Account {
     #[must_use]
     pub fn memory(&self) -> usize {
         self.held(Resource::Memory)
+            + self.held(Resource::Tls)
             + self.held(Resource::Buffers)
             + self.held(Resource::SendQueues)
             + self.held(Resource::RetainedBytes)
@@ -461,6 +467,21 @@ impl Account {
     pub fn charge_connection(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         let has_room = self.admit_memory(Claim::Connection, bytes, Priority::Essential);
         has_room.then(|| self.charge(Resource::Memory, bytes))
+    }
+
+    /// Charges the TLS of a new connection. Returns `None` and records the refusal unless the free
+    /// memory has room for a record on each connection of the login.
+    ///
+    /// The TLS library buffers a record before a listener can refuse it. An idle connection has no
+    /// such buffer, so the measured memory does not show it.
+    pub fn charge_tls(self: &Arc<Self>) -> Option<Charge> {
+        let free = self.accounts.free_memory();
+        let room = free.saturating_sub(self.held(Resource::Tls));
+        if !self.admit(Resource::Memory, TLS_BYTES, room) {
+            self.record_memory_refusal(Claim::Connection);
+            return None;
+        }
+        Some(self.charge(Resource::Tls, TLS_BYTES))
     }
 
     /// Asks the stored sessions of removed and banned logins to give way. This never waits.
@@ -585,6 +606,17 @@ mod tests {
         accounts.set_free_memory(64 * MIB);
         let thief = accounts.get(&Principal::user("thief"));
         assert_eq!(fill(&thief, Priority::Essential), 48);
+    }
+
+    #[test]
+    fn login_leaves_memory_for_a_record_on_each_of_its_tls_connections() {
+        let accounts = Arc::<Accounts>::default();
+        accounts.set_max_memory(100 * TLS_BYTES);
+        let logins = ["thief", "office"].map(|name| accounts.get(&Principal::user(name)));
+        let connections = Vec::from_iter(std::iter::from_fn(|| logins[0].charge_tls()));
+        assert_eq!(connections.len(), 50);
+        assert_eq!(logins[0].memory(), 50 * TLS_BYTES);
+        assert!(logins[1].charge_tls().is_some());
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use weida_engine::access::account::{Account, Charge, Resource, TLS_BYTES};
+use weida_engine::access::account::{Account, Charge, Resource};
 use weida_engine::access::acl::ParsedAclRule;
 use weida_engine::access::auth::{Admission, DEFAULT_MAX_SESSIONS, LimitReached};
 use weida_engine::adapter::{Adapter, ComponentError, ComponentSpec, Process};
@@ -129,6 +129,7 @@ pub(crate) struct ListenerState {
 pub(crate) struct SessionSlot {
     gauge: Gauge,
     memory: Charge,
+    _tls: Option<Charge>,
     _permit: SessionPermit,
 }
 
@@ -195,9 +196,11 @@ impl ListenerState {
         }
         let settings = self.settings();
         let account = self.process.security.accounts().get(principal);
-        let has_tls = settings.config.tls.is_some();
-        let tls_bytes = if has_tls { TLS_BYTES } else { 0 };
-        let memory = account.charge_connection(SESSION_BYTES + tls_bytes)?;
+        let tls = match settings.config.tls {
+            Some(_) => Some(account.charge_tls()?),
+            None => None,
+        };
+        let memory = account.charge_connection(SESSION_BYTES)?;
         let limits = SessionLimits::new(
             max_sessions(&settings.config),
             self.admission.max_per_principal(),
@@ -217,6 +220,7 @@ impl ListenerState {
         Some(SessionSlot {
             gauge: self.session_gauge.clone(),
             memory,
+            _tls: tls,
             _permit: permit,
         })
     }

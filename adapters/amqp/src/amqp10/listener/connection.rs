@@ -74,6 +74,7 @@ pub(super) struct Driver<S> {
     session: Option<SessionPermit>,
     /// The charge to the login's account, from the first permission on.
     memory: Option<Charge>,
+    tls_memory: Option<Charge>,
     output_room: OutputRoom,
     /// The login's turn to finish a message, and whether the connection waits for it.
     upload: Option<Turn>,
@@ -158,6 +159,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             permit: Arc::new(permit),
             session: None,
             memory: None,
+            tls_memory: None,
             output_room: OutputRoom::default(),
             upload: None,
             awaits_upload: false,

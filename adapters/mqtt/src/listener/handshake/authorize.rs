@@ -126,8 +126,15 @@ impl Handshake<'_> {
         if !self.make_room(account, cost, priority, is_stored) {
             return Err(Some(ConnectRejection::LIMIT));
         }
-        let charge = || Box::new(account.charge(Resource::Memory, tls_bytes));
-        let transport = self.tls.is_some().then(charge);
+        let transport = if self.tls.is_none() {
+            None
+        } else if priority == Priority::Resume {
+            Some(Box::new(account.charge(Resource::Tls, TLS_BYTES)))
+        } else if let Some(charge) = account.charge_tls() {
+            Some(Box::new(charge))
+        } else {
+            return Err(Some(ConnectRejection::LIMIT));
+        };
         let mut request = SessionRequest {
             clean_start: connect.clean_start,
             persistent: expiry_secs > 0,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, Sleep, sleep};
-use weida_engine::access::account::{Charge, Claim, Priority, Resource, TLS_BYTES};
+use weida_engine::access::account::{Charge, Claim, Priority, Resource};
 
 use super::{Driver, Interrupt};
 
@@ -73,17 +73,16 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let account = self
             .shared
             .account(subject.as_ref().unwrap_or_else(|| client.principal()));
-        self.memory = account.charge_connection(self.idle_bytes());
+        if self.shared.config.common.tls.is_some() && self.tls_memory.is_none() {
+            self.tls_memory = account.charge_tls();
+            if self.tls_memory.is_none() {
+                return false;
+            }
+        }
+        self.memory = account.charge_connection(CONNECTION_BYTES);
         self.output_room.charge = Some(account.charge(Resource::Output, 0));
         self.outgoing.set_account(account);
         self.memory.is_some()
-    }
-
-    fn idle_bytes(&self) -> usize {
-        match self.shared.config.common.tls {
-            Some(_) => CONNECTION_BYTES + TLS_BYTES,
-            None => CONNECTION_BYTES,
-        }
     }
 
     /// Updates the charge, even above the login's share.
@@ -97,9 +96,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             + self.buffered_bytes()
             + output;
         let links = self.links.len() * LINK_BYTES;
-        let idle = self.idle_bytes();
         if let Some(memory) = &mut self.memory {
-            memory.set(idle + links + buffers / STEP_BYTES * STEP_BYTES);
+            memory.set(CONNECTION_BYTES + links + buffers / STEP_BYTES * STEP_BYTES);
         }
     }
 
