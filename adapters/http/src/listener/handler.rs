@@ -110,6 +110,10 @@ impl RequestError {
                 "no route takes the request's path",
                 "Correct the senders' URL, or the `from` of the route that should take it.",
             ),
+            Self::Coding(_) => Reason::advised(
+                "the request's `Content-Encoding` is not supported",
+                "Have the senders use gzip, deflate or no compression.",
+            ),
             Self::TooSlow => Reason::new("the body did not arrive in time"),
             _ => return None,
         })
