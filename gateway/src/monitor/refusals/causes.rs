@@ -25,12 +25,12 @@ pub(super) const fn describe(op: RefusedOp, cause: RefusedCause) -> Reason {
         (Publish, Cause::NotAuthorized) => Reason::advised(
             "no ACL rule allows it, or no route has the address",
             "Correct the name in the clients, or add it to `publish` in an `[[acl]]` rule for \
-             their principal, and reload.",
+             their principal, and reload. If a rule already allows it, add a route for it.",
         ),
         (Subscribe, Cause::NotAuthorized) => Reason::advised(
             "no ACL rule allows it, or no route has the address",
             "Correct the name in the clients, or add it to `subscribe` in an `[[acl]]` rule for \
-             their principal, and reload.",
+             their principal, and reload. If a rule already allows it, add a route for it.",
         ),
         (Connect, Cause::BadName) => Reason::advised(
             "the client ID, will topic or URL path is not valid",
