@@ -109,13 +109,20 @@ pub(super) fn losses(route: &RouteHandle, counts: &mut EventCounts, now: Instant
 fn new_dead_letters(route: &str, dead: &[(DropCause, u64)], stored: usize) -> Alarm {
     let message = format!("new dead letters: {}", list(dead));
     let raised = alarm(AlarmCode::DeadLettersNew, route, message);
-    if stored > 0 {
-        return raised;
+    if stored == 0 {
+        return raised.with_remedy(
+            "The route holds none of them now. If more follow, `weida-gateway tap {route}` shows \
+             the error.",
+        );
     }
-    raised.with_remedy(
-        "The route holds none of them now. If more follow, `weida-gateway tap {route}` shows the \
-         error.",
-    )
+    if dead.iter().all(|(cause, _)| *cause == DropCause::TooLarge) {
+        return raised.with_remedy(
+            "Raise the size limit that `weida-gateway routes dead list {route}` shows, or send \
+             smaller messages. `weida-gateway routes dead replay {route}` sends only those whose \
+             payload was kept.",
+        );
+    }
+    raised
 }
 
 /// Returns the alarm for dropped messages, with the remedy for their most frequent cause.
@@ -232,6 +239,12 @@ mod tests {
         let remedy = |stored| new_dead_letters("up", &[(DropCause::Expired, 1)], stored).remedy;
         assert!(remedy(1).contains("replay up"));
         assert!(!remedy(0).contains("replay"));
+    }
+
+    #[test]
+    fn replay_of_oversized_messages_is_not_promised() {
+        let remedy = new_dead_letters("up", &[(DropCause::TooLarge, 1)], 1).remedy;
+        assert!(remedy.contains("only those whose payload was kept"));
     }
 
     #[test]
