@@ -35,6 +35,12 @@ pub(crate) const PEER_KEY_REJECTED: Reason = Reason::advised(
     "handshake failed: the peer has no key, is not trusted, or is not a weida client",
     "Give each peer a key. If `identity.trust` is set, add their keys or their authority to it.",
 );
+/// The ACL gives a peer's key no permission at any path.
+pub(crate) const KEY_NOT_ADMITTED: Reason = Reason::advised(
+    "no ACL rule gives the peer's key a permission",
+    "If the key is that of your site, admit it with `weida-gateway sites add NAME KEY`. If it is \
+     admitted, or is a program's, give it permission in an `[[acl]]` rule, and reload.",
+);
 /// A peer may use a path, but nothing there serves what it does.
 pub(crate) const PATH_NOT_SERVED: Reason = Reason::advised(
     "no route serves the path with the peer's pattern",

@@ -25,7 +25,7 @@ use weida_engine::config::NamedPeer;
 use weida_engine::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
 use weida_engine::{Reason, Rejection, RouteTable, Untrusted};
 
-use crate::errors::{MAX_REFUSED_PAUSE, OWN_KEY_REJECTED, PEER_KEY_REJECTED};
+use crate::errors::{KEY_NOT_ADMITTED, MAX_REFUSED_PAUSE, OWN_KEY_REJECTED, PEER_KEY_REJECTED};
 use crate::metrics::FailedHandshakes;
 use crate::mqtt_filter;
 use crate::sites;
@@ -327,11 +327,16 @@ impl ListenerAcl {
         address: Option<SocketAddr>,
         path: &str,
     ) {
+        let mut reason = None;
         if let Principal::Key(key) = principal {
             self.0.sites.record_denial(key, op, path);
+            let rules = self.0.rules.load();
+            if rules.get(principal).is_none_or(Permissions::is_empty) {
+                reason = Some(KEY_NOT_ADMITTED);
+            }
         }
         let peer = self.peer(principal, address);
-        peer.record_refusal(op, RefusedCause::NotAuthorized, path, None);
+        peer.record_refusal(op, RefusedCause::NotAuthorized, path, reason);
     }
 
     /// Returns the handle with which the refusals of a peer at `address` are recorded.

@@ -207,6 +207,14 @@ fn site_at_a_path_without_a_route_is_shown() {
 }
 
 #[test]
+fn hub_advises_to_admit_a_site_with_an_unknown_key() {
+    let hub = BlockingGateway::run(&HUB.replace("peer:*", "group:sites"));
+    let _site = site_of(&hub, "/up");
+    let recent = || listeners(&hub)[0]["recent_refusals"].to_string();
+    wait_until(|| recent().contains("sites add"));
+}
+
+#[test]
 fn push_to_a_path_without_a_route_is_shown() {
     let hub = BlockingGateway::run(HUB);
     let url = url(&hub, "/gone");
