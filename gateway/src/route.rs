@@ -288,7 +288,8 @@ impl RouteHandle {
     pub(crate) fn new(config: RouteConfig, shared: Arc<RouteShared>) -> Arc<Self> {
         let storage = shared.storage.as_deref();
         let mut settings = config.settings.clone();
-        settings.can_spool = storage.is_some_and(RouteStorage::is_durable);
+        settings.can_spool =
+            storage.is_some_and(RouteStorage::is_durable) && settings.tick_period.is_none();
         let ends = shared.engine.prepare(settings);
         for (end, reason) in [
             (End::Source, config.source.initial_status),

@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use weida_engine::engine::RouteEnds;
-use weida_engine::{AckAction, Envelope, Outcome, SourceHandle, SourceMode, Topic};
+use weida_engine::{Envelope, Outcome, SourceHandle, SourceMode, Topic};
 
 /// A timer with a longer period also ticks when it starts.
 pub(super) const LONGEST_FIRST_WAIT: Duration = Duration::from_mins(1);
@@ -105,9 +105,6 @@ fn tick(timer: &Timer, source: &mut SourceHandle) {
     let mut acks = Vec::new();
     source.recall();
     source.acks(&mut acks).now_or_never();
-    if acks.iter().any(|ack| ack.action == AckAction::Requeue) {
-        source.discard(0, &Outcome::Expired);
-    }
     if timer.ends.engine().is_paused() {
         return;
     }

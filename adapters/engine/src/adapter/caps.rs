@@ -169,6 +169,8 @@ pub struct SourceCaps {
     pub signature_header: Option<String>,
     /// What a sender gets during an outage, if the source returns the messages that are not spooled.
     pub outage_note: Option<&'static str>,
+    /// The period of the timer, if all messages of the source are its ticks.
+    pub tick_period: Option<Duration>,
     /// Whether the sender waits for an acknowledgement.
     pub acks: Support,
     /// Whether messages must be acknowledged in the order of their arrival. The route then spools a
@@ -264,6 +266,7 @@ impl SourceCaps {
             kept_credentials: None,
             signature_header: None,
             outage_note: None,
+            tick_period: None,
             acks: Support::Yes,
             acks_in_order: false,
             needs_prompt_acks: false,

@@ -63,8 +63,9 @@ pub struct RouteSettings {
     pub fixed_destination: bool,
     /// Whether the source acknowledges in order, so that one unfinished message uses up its window.
     pub acks_in_order: bool,
-    /// Whether the source is a timer, which replaces a message that it recalls.
-    pub source_is_timer: bool,
+    /// The period of the timer whose ticks the route carries. A tick is never spooled. It expires
+    /// after this time, or when its source recalls it.
+    pub tick_period: Option<Duration>,
     /// Whether the destination's replies continue as messages. See [`Engine::calls`](super::Engine::calls).
     pub forwards_replies: bool,
     /// Which messages keep their order.
@@ -120,7 +121,7 @@ impl Default for RouteSettings {
             lifetime: Lifetime::Unlimited,
             fixed_destination: false,
             acks_in_order: false,
-            source_is_timer: false,
+            tick_period: None,
             forwards_replies: false,
             ordering: Ordering::None,
             timeout: None,
@@ -159,10 +160,11 @@ impl RouteSettings {
 
     /// Returns the end of the route's [`Lifetime`] for a message.
     pub(crate) fn timeout_at(&self, envelope: &Envelope) -> Option<Instant> {
-        let lifetime = match self.lifetime {
-            Lifetime::Unlimited => return None,
-            Lifetime::Timeout(timeout) => timeout,
-            Lifetime::ShortUnless(exempt) => {
+        let lifetime = match (self.lifetime, self.tick_period) {
+            (Lifetime::Timeout(timeout), Some(period)) => timeout.min(period),
+            (Lifetime::Timeout(limit), None) | (_, Some(limit)) => limit,
+            (Lifetime::Unlimited, None) => return None,
+            (Lifetime::ShortUnless(exempt), None) => {
                 let mut headers = envelope.headers.iter();
                 let is_best_effort = self.guarantee(envelope) == Guarantee::BestEffort;
                 if !is_best_effort || headers.any(|(name, _)| exempt.contains(&name)) {

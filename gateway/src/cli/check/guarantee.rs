@@ -64,6 +64,9 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
     if spec.sink.fan_out {
         return "a subscriber that is away misses messages".to_owned();
     }
+    if settings.tick_period.is_some() {
+        return "each tick is retried until the next one is due, and then expires".to_owned();
+    }
     if spec.sink.has_readers {
         return "messages wait in each route that reads the path; an offline peer misses them"
             .to_owned();

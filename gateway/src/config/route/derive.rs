@@ -159,19 +159,16 @@ impl<'a> RouteLoader<'a> {
         let source = from
             .as_mut()
             .map(|end| end.source_caps(instances, scope, out))
-            .or_else(|| period.map(|_| timer::source_caps()));
+            .or_else(|| period.map(timer::source_caps));
         scope.is_request = end_uses_requests(sink_exchange);
         scope.source = source.as_ref();
         let mut to = to?;
-        let (mut sink, sends_requests) = if forwards_replies {
+        let (sink, sends_requests) = if forwards_replies {
             self.replying_sink(&section, &mut to, scope, out)?
         } else {
             (to.sink_caps(instances, scope, out), false)
         };
         let source = source?;
-        if has_timer {
-            sink.spool = Support::No("the next tick replaces one that was not sent");
-        }
         if end_uses_requests(source_exchange) != end_uses_requests(sink_exchange) {
             let message = match source_exchange {
                 Exchange::Request => {
@@ -293,6 +290,9 @@ impl<'a> RouteLoader<'a> {
             paths::add_readers(&mut draft.sink);
             let path = draft.sink.address.as_deref().unwrap_or_default();
             draft.sink.has_peers = paths::may_have_peers(path, &self.listeners, self.scope.acl);
+        }
+        if draft.has_timer() {
+            draft.sink.spool = Support::No("the next tick replaces one that was not sent");
         }
     }
 

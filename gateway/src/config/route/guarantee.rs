@@ -27,8 +27,9 @@ pub(super) struct RouteDraft {
 }
 
 impl RouteDraft {
+    /// Returns whether the route carries only ticks, from its own timer or through a path.
     pub(super) const fn has_timer(&self) -> bool {
-        matches!(self.own_source, Some(OwnSource::Timer(_)))
+        self.source.tick_period.is_some()
     }
 
     /// Returns the route as it applies to its one-way messages.

@@ -71,7 +71,13 @@ pub(super) fn add_writers(source: &mut SourceCaps, writers: &[&RouteConfig]) {
             .delivery_limit
             .unwrap_or("its writers are at-most-once"),
     );
-    if !any(|writer| writer.route.plan.best().is_kept()) {
+    if all(|writer| writer.source.tick_period.is_some()) {
+        let periods = writers.iter().map(|writer| writer.source.tick_period);
+        source.tick_period = periods.max().flatten();
+        // A reader that kept a tick waiting would make the next ones expire for all readers.
+        source.acks = Support::No("a timer does not wait for the readers of its ticks");
+        source.backpressure = false;
+    } else if !any(|writer| writer.route.plan.best().is_kept()) {
         source.acks = limit;
         source.backpressure = any(|writer| writer.source.backpressure);
         source.fan_out = all(|writer| writer.source.fan_out);

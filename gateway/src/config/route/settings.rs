@@ -77,7 +77,7 @@ impl RouteDraft {
             fixed_destination: (route.topic.is_static() || self.sink.fixed_destination)
                 && !self.sink.is_partitioned,
             acks_in_order: self.source.acks_in_order,
-            source_is_timer: self.has_timer(),
+            tick_period: self.source.tick_period,
             forwards_replies: options.reply.to.is_some(),
             ordering: options.ordering,
             timeout: one_way.timeout(),

@@ -17,9 +17,9 @@ pub(super) fn read(route: &Section, out: &mut Diagnostics) -> Option<Duration> {
     Some(timer?.every?.get())
 }
 
-pub(super) fn source_caps() -> SourceCaps {
+pub(super) fn source_caps(period: Duration) -> SourceCaps {
     SourceCaps {
-        outage_note: Some("each tick is retried until the next one is due, and then expires"),
+        tick_period: Some(period),
         can_retain_undeliverable: false,
         buffer: (16, 1 << 20),
         ..SourceCaps::new(&WEIDA)

@@ -109,6 +109,28 @@ fn failed_ticks_expire_and_only_successful_answers_become_messages() {
 }
 
 #[test]
+fn failing_reader_of_ticks_keeps_none_and_costs_the_other_reader_none() {
+    let server = Server::start();
+    server.answer("/broken", 500, "");
+    let mut routes =
+        "[[route]]\nname = 'clock'\nfrom.every = '300ms'\nto.weida = '/t'\n".to_owned();
+    for name in ["broken", "healthy"] {
+        routes += &format!(
+            "[[route]]\nname = '{name}'\nfrom.weida = '/t'
+            to = {{ broker = 'web', path = '/{name}' }}\n"
+        );
+    }
+    let gateway = BlockingGateway::run(&server.config(&routes));
+    wait_until(|| gateway.get("routes/broken")["expired"].as_u64() >= Some(8));
+    let broken = gateway.get("routes/broken");
+    assert!(
+        broken["spooled_bytes"] == 0 && broken["dead_lettered"] == 0,
+        "{broken}"
+    );
+    wait_until(|| server.bodies("/healthy").len() >= 8);
+}
+
+#[test]
 fn long_period_ticks_once_at_the_start_and_not_at_a_reload() {
     let server = Server::start();
     let daily = "[[route]]\nname = 'daily'\nfrom = { every = '365d' }

@@ -209,7 +209,7 @@ impl RouteCore {
     /// destination stalled. Retrying them is the only way to detect that the stall has ended, which
     /// justifies a possible duplicate.
     fn probes(&self) -> Vec<usize> {
-        if !self.outage.is_stalled() || self.settings.source_is_timer {
+        if !self.outage.is_stalled() || self.settings.tick_period.is_some() {
             return Vec::new();
         }
         let mut seen = BTreeSet::new();

@@ -370,7 +370,9 @@ impl RouteCore {
             if is_lost && !is_returned {
                 outcome = Outcome::Dropped(DropCause::Shutdown);
             }
-            let counted = if is_returned {
+            let counted = if is_returned && self.settings.tick_period.is_some() {
+                &Outcome::Expired
+            } else if is_returned {
                 &Outcome::Unavailable
             } else {
                 &outcome

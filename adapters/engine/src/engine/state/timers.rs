@@ -186,7 +186,7 @@ impl RouteCore {
         let is_forgotten = matches!(self.settings.lifetime, Lifetime::ShortUnless(_))
             && self.entries[index].guarantee == Guarantee::BestEffort
             && self.entries[index].deadline().is_some_and(|at| at <= now);
-        if envelope.is_expired(now) || is_forgotten {
+        if envelope.is_expired(now) || is_forgotten || self.settings.tick_period.is_some() {
             self.finish(index, Outcome::Expired, now);
         } else {
             let reason = if self.entries[index].was_unconfirmed {
