@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::AnyAdapter;
+use weida_engine::metrics::RouteState;
 use weida_engine::{
     AckAction, ConnectionState, Delivery, Envelope, GatewayId, Outcome, Reply, RequestFailure,
     SinkHandle, SourceHandle, SourceMode, Topic, WEIDA,
@@ -324,6 +325,26 @@ impl World {
             "replies {:?} and requests {:?} are left",
             self.on_the_way, self.unacknowledged
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timer_is_blocked_without_a_break_while_its_calls_fail() {
+    for state in [State::Silent, State::Failing] {
+        let mut world = World::new(0).await;
+        world.states[0] = state;
+        for step in 0..1500 {
+            world.step().await;
+            let (shown, _) = world.gateway.routes[0].state(Instant::now());
+            assert!(
+                step < 400 || shown == RouteState::Blocked,
+                "{state:?}: {shown:?}"
+            );
+        }
+        world.finish().await;
+        world.step().await;
+        let (shown, _) = world.gateway.routes[0].state(Instant::now());
+        assert_eq!(shown, RouteState::Flowing);
     }
 }
 

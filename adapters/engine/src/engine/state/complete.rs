@@ -13,6 +13,7 @@ use crate::engine::sink::DeliveryId;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
 use crate::message::remedy;
+use crate::metrics::RouteState;
 
 /// The failure classes of `docs/guides/delivery.md`, and the two kinds of outcome that are not
 /// failures.
@@ -227,6 +228,7 @@ impl RouteCore {
         match class {
             OutcomeClass::Delivered => {
                 self.activity.record_delivery(now);
+                self.activity.forget_failed_ticks();
                 self.after_poison = false;
                 self.note_progress();
                 self.newest_delivered = self.newest_delivered.max(seq);
@@ -241,6 +243,7 @@ impl RouteCore {
                     self.denied_at = Some(now);
                 }
                 let reason = reason();
+                self.note_failed_tick(RouteState::Failing, &reason, now);
                 self.end_backoff(key);
                 self.reject(index, outcome, cause, reason, now);
             }
@@ -249,6 +252,7 @@ impl RouteCore {
             | OutcomeClass::Indeterminate
             | OutcomeClass::Uncertain => {
                 let reason = reason();
+                self.note_failed_tick(RouteState::Blocked, &reason, now);
                 self.handle_failure(index, outcome, reason, was_alone, now);
             }
         }

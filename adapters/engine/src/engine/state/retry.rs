@@ -121,6 +121,7 @@ impl RouteCore {
                     copies: 0,
                     dropped: 0,
                 };
+                self.activity.forget_failed_ticks();
                 self.end_backoff(key);
                 self.finish(index, outcome, now);
             }

@@ -87,6 +87,9 @@ pub(super) struct Activity {
     /// When a message that was sent last left the route, or the empty route last got one.
     last_movement: Option<Instant>,
     lag: Option<Lag>,
+    /// The configuration and the status of a timer whose last tick has failed. A tick takes the wait
+    /// of its key with it when it expires, so the route would look healthy until the next failure.
+    failed_ticks: Option<(u64, Status)>,
 }
 
 /// The latest report of the messages that wait at the source.
@@ -107,6 +110,10 @@ impl Activity {
 
     pub(super) const fn record_delivery(&mut self, now: Instant) {
         self.last_delivery = Some(now);
+    }
+
+    pub(super) fn forget_failed_ticks(&mut self) {
+        self.failed_ticks = None;
     }
 
     pub(super) const fn record_movement(&mut self, now: Instant) {
@@ -200,6 +207,7 @@ impl RouteCore {
             problems.push(Status::new(state, wait.reason.clone(), since));
         }
         problems.extend(stall);
+        problems.extend(self.failed_ticks().cloned());
         // An outage that began while the route was failing only hides the failures.
         let began = problems.iter().filter_map(|problem| problem.since).min();
         if let Some(began) = began
@@ -209,6 +217,20 @@ impl RouteCore {
             problems.push(Status::new(Failing, reason.clone(), None));
         }
         problems
+    }
+
+    fn failed_ticks(&self) -> Option<&Status> {
+        let (epoch, status) = self.activity.failed_ticks.as_ref()?;
+        (*epoch == self.epoch).then_some(status)
+    }
+
+    /// Keeps a route that carries ticks in `state` until one succeeds.
+    pub(super) fn note_failed_tick(&mut self, state: RouteState, reason: &Reason, now: Instant) {
+        if self.settings.tick_period.is_some() {
+            let since = self.failed_ticks().and_then(|status| status.since);
+            let status = Status::new(state, reason.clone(), since.or(Some(now)));
+            self.activity.failed_ticks = Some((self.epoch, status));
+        }
     }
 
     /// Returns the problems that stop the whole route.
