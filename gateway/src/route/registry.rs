@@ -224,9 +224,15 @@ impl RouteRegistry {
             let is_disabled = table.configured.contains(old.id());
             let delivery_time = delivery_time(old.config(), config);
             let route = Arc::clone(old);
+            let caller = old.config().replies_of().and_then(|id| before.get(id));
+            let caller = caller.map(|caller| caller.engine().clone());
             let drained = CancellationToken::new();
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
+                // The calls that are still open need this route for their replies.
+                if let Some(caller) = caller {
+                    let _: Result<(), _> = timeout(delivery_time, caller.finished()).await;
+                }
                 drain_removed_route(&route, delivery_time).await;
                 if route.ends().is_active() {
                     route.shared().set_stopped(true);

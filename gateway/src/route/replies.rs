@@ -3,7 +3,7 @@
 //! A delivery stays pending until the second route has released its reply. The first route has one
 //! delivery per key in flight, so the replies of a key keep their order.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,7 +34,6 @@ pub(super) async fn forward(
     route: &ArcSwapOption<ReplyRoute>,
 ) {
     let mut unanswered = BTreeMap::<DeliveryId, (Completer, Instant)>::new();
-    let mut answered = HashSet::new();
     let mut forwarding = FuturesUnordered::new();
     let mut checks = interval(TIMEOUT_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -45,16 +44,12 @@ pub(super) async fn forward(
                 let Some(route) = route.load_full() else { continue };
                 if let Some((request, reply)) = replied {
                     unanswered.remove(&id);
-                    // Only the first of several responders counts.
-                    if answered.insert(id) {
-                        let message = to_message(&request, *reply);
-                        forwarding.push(send(route, message, completer, id));
-                    }
+                    forwarding.push(send(route, to_message(&request, *reply), completer, id));
                 } else if let Some(timeout) = route.timeout {
                     unanswered.insert(id, (completer, Instant::now() + timeout));
                 }
             }
-            Some(id) = forwarding.next() => drop(answered.remove(&id)),
+            Some(()) = forwarding.next() => {}
             _ = checks.tick(), if !unanswered.is_empty() => {
                 let now = Instant::now();
                 unanswered.retain(|id, (completer, deadline)| {
@@ -95,18 +90,13 @@ fn to_message(request: &Envelope, reply: Reply) -> Envelope {
 }
 
 /// Sends `message`, and then completes the delivery `id` that it answers.
-async fn send(
-    route: Arc<ReplyRoute>,
-    message: Envelope,
-    completer: Completer,
-    id: DeliveryId,
-) -> DeliveryId {
+async fn send(route: Arc<ReplyRoute>, message: Envelope, completer: Completer, id: DeliveryId) {
     let size = message.payload.len();
     if size > route.max_bytes {
         let limit = route.max_bytes;
         let reason = format!("the reply has {size} bytes; `max_message_bytes` is {limit}");
         completer.fail(id, Outcome::Refused(Refusal::TooLarge), reason);
-        return id;
+        return;
     }
     let mut source = route.ends.source();
     let mut acks = Vec::new();
@@ -135,5 +125,4 @@ async fn send(
             );
         }
     }
-    id
 }

@@ -174,7 +174,7 @@ impl Completer {
         let outcome = match outcome {
             Outcome::Reply(reply) if self.forwards_replies() => match reply.failure {
                 None => {
-                    if let Some(request) = shared.core.pending_message(id) {
+                    if let Some(request) = shared.core.mark_answered(id) {
                         self.report_call(id, Some((request, reply)));
                     }
                     return;

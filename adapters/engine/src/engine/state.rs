@@ -309,6 +309,8 @@ struct Entry {
     recalled: bool,
     /// See [`Completer::exempt_from_limits`](crate::Completer::exempt_from_limits).
     is_exempt_from_limits: bool,
+    /// Whether the delivery has its reply, and waits only for the route that carries it on.
+    is_answered: bool,
     /// Whether an earlier delivery attempt failed.
     retried: bool,
     /// Whether the last attempt had an unknown outcome.
@@ -715,6 +717,7 @@ impl RouteCore {
             source,
             recalled: false,
             is_exempt_from_limits: false,
+            is_answered: false,
             retried: false,
             may_have_arrived: false,
             was_unconfirmed: false,

@@ -127,7 +127,7 @@ struct World {
     open_calls: Vec<Delivery>,
     /// The replies that the running gateway has got, and that have not arrived.
     on_the_way: BTreeSet<u64>,
-    /// The numbers that the responder has answered since the last crash or edit of the caller.
+    /// The numbers that the responder has answered since the last crash.
     answered: BTreeSet<u64>,
     arrived: BTreeSet<u64>,
     newest: BTreeMap<String, u64>,
@@ -180,7 +180,6 @@ impl World {
             43 => {
                 self.gateway.rebuild(0);
                 self.open_calls.clear();
-                self.answered.clear();
             }
             44 if self.random.random_bool(0.5) => self.crash().await,
             _ => {}

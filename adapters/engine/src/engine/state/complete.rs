@@ -111,10 +111,18 @@ impl RouteCore {
         })
     }
 
-    /// Returns the message of a delivery that is [pending](Self::is_pending).
-    pub(crate) fn pending_message(&self, id: DeliveryId) -> Option<Arc<Envelope>> {
-        self.is_pending(id)
-            .then(|| Arc::clone(&self.entries[id.index].envelope))
+    /// Records the first reply to a [pending](Self::is_pending) delivery, and returns its message.
+    pub(crate) fn mark_answered(&mut self, id: DeliveryId) -> Option<Arc<Envelope>> {
+        if !self.awaits_sink(id) {
+            return None;
+        }
+        let entry = &mut self.entries[id.index];
+        entry.is_answered = true;
+        Some(Arc::clone(&entry.envelope))
+    }
+
+    fn awaits_sink(&self, id: DeliveryId) -> bool {
+        self.is_pending(id) && !self.entries[id.index].is_answered
     }
 
     pub(crate) fn count_attempt(&mut self, id: DeliveryId) {
@@ -279,7 +287,7 @@ impl RouteCore {
     /// Takes back a delivery. The message may have arrived, but this does not count as a connection
     /// loss against it.
     pub(crate) fn interrupt(&mut self, id: DeliveryId, now: Instant) {
-        if !self.is_pending(id) {
+        if !self.awaits_sink(id) {
             return;
         }
         let index = id.index;
@@ -311,6 +319,7 @@ impl RouteCore {
         else {
             return;
         };
+        entry.is_answered = false;
         let was_exempt = std::mem::take(&mut entry.is_exempt_from_limits);
         let exempt_size = was_exempt.then_some(entry.size);
         self.window.remove(exempt_size, epoch != self.epoch);
