@@ -381,6 +381,7 @@ impl RouteHandle {
             shared.reply_route.store(Some(Arc::new(ReplyRoute {
                 ends: route.ends.clone(),
                 timeout: sends_requests.then_some(self.config.settings.unresponsive_after),
+                resends: self.config.route.plan.best().resends(),
                 max_bytes: self.config.route.max_message_bytes,
             })));
         }

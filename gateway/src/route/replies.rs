@@ -25,6 +25,8 @@ pub(super) struct ReplyRoute {
     pub(super) ends: RouteEnds,
     /// How long a call waits for its reply, unless the sink bounds that itself.
     pub(super) timeout: Option<Duration>,
+    /// Whether a call that may have run is sent again.
+    pub(super) resends: bool,
     pub(super) max_bytes: usize,
 }
 
@@ -52,11 +54,13 @@ pub(super) async fn forward(
             Some(()) = forwarding.next() => {}
             _ = checks.tick(), if !unanswered.is_empty() => {
                 let now = Instant::now();
+                let resends = route.load().as_ref().is_none_or(|route| route.resends);
+                let outcome = if resends { Outcome::Uncertain } else { Outcome::Indeterminate };
                 unanswered.retain(|id, (completer, deadline)| {
                     if *deadline <= now {
                         let remedy = "Check the responder, or raise the route's `attempt_timeout`.";
                         let reason = Reason::advised("the destination did not reply in time", remedy);
-                        completer.fail(*id, Outcome::Uncertain, reason);
+                        completer.fail(*id, outcome.clone(), reason);
                     }
                     completer.is_pending(*id)
                 });

@@ -17,6 +17,7 @@ use weida_engine::adapter::{
     GatewaySettings, GraphNode, Instance, InstanceCaps, SinkCaps, SourceCaps, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
+use weida_engine::engine::Unroutable;
 use weida_engine::{Adapter, ComponentContext, SourceMode};
 use weida_engine::{
     ConnectionState, DropCause, Envelope, GatewayId, Outcome, REMOVED_FILTER, Refusal, SinkHandle,
@@ -99,6 +100,11 @@ impl Adapter for TestBroker {
     fn sink_caps(sink: &mut TestSink, _: &EndContext<'_, Self>, _: &mut Diagnostics) -> SinkCaps {
         SinkCaps {
             template: sink.topic.clone(),
+            unroutable: if sink.replies {
+                Unroutable::Filter
+            } else {
+                SinkCaps::new(&WEIDA).unroutable
+            },
             initial_status: Some("not connected"),
             forgets_unless: Some(&[RETAINED]),
             ..SinkCaps::new(&WEIDA)

@@ -7,7 +7,7 @@ use weida_engine::adapter::{
     AnyEnd, DeadLetterOverflow, EndScope, Exchange, SinkCaps, SourceCaps, Support,
 };
 use weida_engine::config::{Diagnostics, Section};
-use weida_engine::engine::End;
+use weida_engine::engine::{End, Unroutable};
 use weida_engine::{AckOn, DeliveryClass, Level, RouteId, report};
 
 use super::derive::RouteLoader;
@@ -47,7 +47,8 @@ impl RouteLoader<'_> {
             } else {
                 (
                     "the destination does not reply",
-                    "remove `reply.to`, or choose an HTTP server or a destination for requests",
+                    "remove `reply.to`, or choose an HTTP server or a destination for requests, \
+                     such as a weida path with `pattern = \"request\"`",
                 )
             };
             out.error("E048", route.key("reply"), message, help);
@@ -67,6 +68,7 @@ impl RouteLoader<'_> {
             completes_immediately: false,
             attempt_timeout: REPLY_TIMEOUT,
             losses: Vec::new(),
+            unroutable: Unroutable::Retry,
             ..sink
         };
         Some((sink, true))
@@ -97,6 +99,8 @@ impl RouteLoader<'_> {
             topics_are_paths: origin.source.topics_are_paths,
             has_user_names: origin.source.has_user_names,
             has_peer_names: origin.source.has_peer_names,
+            is_queue: origin.source.is_queue,
+            is_temporary: origin.source.is_temporary,
             needs_prompt_acks: true,
             can_retain_undeliverable: false,
             dead_letter_overflow: DeadLetterOverflow::Block,
@@ -119,6 +123,7 @@ impl RouteLoader<'_> {
                 enabled: options.enabled,
                 max_message_bytes: options.max_message_bytes,
                 ordering: options.ordering,
+                on_unroutable: options.on_unroutable,
                 max_hops: options.max_hops,
                 allow_cycle: options.allow_cycle,
                 ..RouteOptions::default()
@@ -144,6 +149,7 @@ pub(super) fn complete_request_spec(config: &mut RouteConfig) {
         route.ack_on = AckOn::Reply;
         // The sink reports a request whose fate it does not know, and the route sends it again.
         route.request_delivery = DeliveryClass::AtMostOnce;
-        route.timeout = Some(config.spec.settings.unresponsive_after);
+        // The route's own timeout must come first, because the sink's counts as a lost connection.
+        route.timeout = Some(config.spec.settings.unresponsive_after * 2);
     }
 }

@@ -45,6 +45,8 @@ enum State {
     Silent,
     /// Answers with an error page.
     Failing,
+    /// Reports that no responder is there.
+    Absent,
 }
 
 /// The route that calls, and the route of its replies. Dropping this is a crash.
@@ -181,6 +183,7 @@ impl World {
                 self.gateway.rebuild(0);
                 self.open_calls.clear();
             }
+            45 => self.states[0] = State::Absent,
             44 if self.random.random_bool(0.5) => self.crash().await,
             _ => {}
         }
@@ -205,7 +208,9 @@ impl World {
         for (sink, state) in self.gateway.sinks.iter().zip(self.states) {
             sink.set_state(match state {
                 State::Down => ConnectionState::Reconnecting("down".into()),
-                State::Up | State::Silent | State::Failing => ConnectionState::Connected,
+                State::Up | State::Silent | State::Failing | State::Absent => {
+                    ConnectionState::Connected
+                }
             });
         }
         self.run_source();
@@ -255,6 +260,8 @@ impl World {
             if self.states[0] == State::Failing {
                 reply.payload = "sorry".into();
                 reply.failure = Some(RequestFailure::Indeterminate);
+            } else if self.states[0] == State::Absent {
+                reply.failure = Some(RequestFailure::UnknownEndpoint);
             } else {
                 let number = if self.has_timer {
                     self.next += 1;
@@ -329,7 +336,7 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn timer_is_blocked_without_a_break_while_its_calls_fail() {
-    for state in [State::Silent, State::Failing] {
+    for state in [State::Silent, State::Failing, State::Absent] {
         let mut world = World::new(0).await;
         world.states[0] = state;
         for step in 0..1500 {

@@ -396,7 +396,8 @@ impl BrokerSinks {
         if !sink.config.awaits_replies() || delivery.envelope.is_one_way {
             return None;
         }
-        let deadline = delivery.deadline.unwrap_or(now + REPLY_TIMEOUT);
+        let timeout = sink.config.route.timeout.unwrap_or(REPLY_TIMEOUT);
+        let deadline = delivery.deadline.unwrap_or(now + timeout);
         // A later subscriber could not reply in time.
         publish.retain = false;
         publish.properties.message.message_expiry_secs = Some(seconds_left(deadline, now));
