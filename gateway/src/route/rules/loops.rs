@@ -153,7 +153,7 @@ impl LoopGuard {
             other.sink.node.is_same_node(&config.source.node)
                 || other.source.node.is_same_node(&config.sink.node)
         });
-        let entries = paths::entries(config, all);
+        let entries = paths::senders(config, all);
         let source = EndPlaces::source(config);
         // A listener removes the marks from its clients' messages, so none returns to its route.
         let may_return = source.is_some() || config.is_from_peer() || dead_letters_of.is_some();
