@@ -135,6 +135,17 @@ pub(super) fn apply(
         settings.max_read_bytes = pools.largest_read;
         settings.max_waiting_keys = waiting_keys;
     }
+    // Each open call can bring a reply, which waits in the window of the route that carries it.
+    for index in 0..routes.len() {
+        let Some(caller) = routes[index].replies_of().cloned() else {
+            continue;
+        };
+        let most = routes[index].settings.window_messages();
+        if let Some(caller) = routes.iter_mut().find(|route| route.route.id == caller) {
+            let settings = &mut Arc::make_mut(&mut caller.spec).settings;
+            settings.max_in_flight = settings.max_in_flight.min(most);
+        }
+    }
 }
 
 /// Returns the most payload bytes that `routes` hold in memory, except for what their sources
