@@ -416,6 +416,12 @@ impl Engine {
         self.lock().core.is_paused()
     }
 
+    /// Returns whether [`retire`](Self::retire) was called.
+    #[must_use]
+    pub fn is_retiring(&self) -> bool {
+        self.lock().core.is_retiring()
+    }
+
     /// Returns whether the route is closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {

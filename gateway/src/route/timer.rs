@@ -105,7 +105,8 @@ fn tick(timer: &Timer, source: &mut SourceHandle) {
     let mut acks = Vec::new();
     source.recall();
     source.acks(&mut acks).now_or_never();
-    if timer.ends.engine().is_paused() {
+    let engine = timer.ends.engine();
+    if engine.is_paused() || engine.is_retiring() {
         return;
     }
     if source.outstanding() > 0 {

@@ -616,6 +616,10 @@ impl RouteCore {
         self.controls.paused
     }
 
+    pub(crate) const fn is_retiring(&self) -> bool {
+        self.controls.is_retiring
+    }
+
     pub(crate) const fn is_halted(&self) -> bool {
         self.halted
     }
