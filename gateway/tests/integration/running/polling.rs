@@ -131,6 +131,16 @@ fn failing_reader_of_ticks_keeps_none_and_costs_the_other_reader_none() {
 }
 
 #[test]
+fn answer_that_outcome_accepts_continues() {
+    let server = Server::start();
+    server.answer("/api", 409, "known");
+    let poll = POLL.replace("'/api'", "'/api', outcome = 'status == 409 ? 200 : status'");
+    let routes = format!("{poll}reply.to = {{ broker = 'web', path = '/next' }}");
+    let _gateway = BlockingGateway::run(&server.config(&routes));
+    wait_until(|| server.bodies("/next").contains(&"known".to_owned()));
+}
+
+#[test]
 fn long_period_ticks_once_at_the_start_and_not_at_a_reload() {
     let server = Server::start();
     let daily = "[[route]]\nname = 'daily'\nfrom = { every = '365d' }

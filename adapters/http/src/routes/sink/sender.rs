@@ -20,6 +20,7 @@ use super::outbox::Batch;
 use super::request::RequestEncoder;
 use crate::client::connection::{BodyLimit, Client, Response};
 use crate::client::response;
+use crate::codec::compression::{Coding, Decoder};
 use crate::routes::headers;
 
 /// The most redirects that one request follows.
@@ -262,7 +263,7 @@ impl Sender {
             time: self.client.server.request_timeout,
             may_be_quoted: true,
         };
-        let response = Box::pin(self.exchange(target, messages, limit)).await?;
+        let mut response = Box::pin(self.exchange(target, messages, limit)).await?;
         let status = response.head.status;
         if !matches!(response.body_result, Some(Ok(()))) {
             return Err(if status.is_success() {
@@ -271,8 +272,11 @@ impl Sender {
                 self.refusal(&response, None)
             });
         }
+        if wants_reply && status.is_success() {
+            decompress(&mut response, route.max_message_bytes).await?;
+        }
         let success = |response: Response| {
-            Answer::All(if wants_reply && status.is_success() {
+            Answer::All(if wants_reply {
                 Outcome::Reply(Box::new(Reply {
                     content_type: headers::content_type(&response.head.headers),
                     payload: response.body.into(),
@@ -397,6 +401,34 @@ impl Sender {
         }
         failure
     }
+}
+
+/// Decompresses the body of a response that continues as a message, up to `limit` bytes.
+async fn decompress(response: &mut Response, limit: usize) -> Result<(), Box<Failure>> {
+    let unusable = |refusal, error: &dyn std::fmt::Display| {
+        let reason = format!("the response cannot continue as a message: {error}");
+        Failure::new(Outcome::Refused(refusal), reason)
+    };
+    let coding = Coding::of(&response.head.headers);
+    let coding = coding.map_err(|error| unusable(Refusal::Unsupported, &error))?;
+    let Some(coding) = coding.filter(|_| !response.body.is_empty()) else {
+        return Ok(());
+    };
+    let mut next = Some(Decoder::new(
+        coding,
+        std::mem::take(&mut response.body).into(),
+    ));
+    while let Some(decoder) = next {
+        let decoded = decoder.next().await;
+        let (chunk, rest) = decoded.map_err(|error| unusable(Refusal::Rejected, &error))?;
+        response.body.extend(chunk);
+        if response.body.len() > limit {
+            let error = format!("it has more than {limit} bytes when it is decompressed");
+            return Err(unusable(Refusal::TooLarge, &error));
+        }
+        next = rest;
+    }
+    Ok(())
 }
 
 /// Describes a successful response whose body `reply.to` or `to.outcome` cannot read to its end.
