@@ -155,7 +155,7 @@ impl RouteRules {
         match self.route.retain {
             RetainPolicy::AsPublished => {}
             RetainPolicy::Strip => {
-                // Only the RETAIN flag makes an empty MQTT message a deletion.
+                // Only the retain flag makes an empty message a deletion.
                 if envelope.is_retained() && envelope.is_deletion() {
                     envelope.headers.retain(|name, _| name != DELETION);
                 }

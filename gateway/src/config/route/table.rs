@@ -69,7 +69,7 @@ pub struct RouteOptions {
     pub on_unroutable: Option<Unroutable>,
     /// Stricter ordering than the default. Messages of one topic or `ordering_key` stay in order
     /// without this key. Set it for a destination that can reorder the messages in flight, such as
-    /// a replicated JetStream stream when its leader changes, or to order all topics together.
+    /// a replicated stream when its leader changes, or to order all topics together.
     pub ordering: Ordering,
     /// A template for the ordering key, such as `"{1}"` or `"{json.id}"`. Messages with the same
     /// key stay in order. The default is the message group if the source has one, or the topic
