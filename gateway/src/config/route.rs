@@ -146,8 +146,8 @@ pub struct RouteConfig {
     pub max_hops: usize,
     /// The file from which the types of Protobuf payloads were read.
     pub descriptor_file: Option<PathBuf>,
-    /// Whether another route carries this route's dead letters to a destination.
-    pub forwards_dead_letters: bool,
+    /// The route that carries this route's dead letters to a destination, if any.
+    pub dead_letter_route: Option<RouteId>,
     /// Whether the route confines senders by `{peer}`, which a reply address would get around.
     pub removes_reply_address: bool,
     /// The limits of the dead-letter queue.

@@ -31,7 +31,7 @@ use weida_engine::{
 use weida_net::RemovedRoutes;
 
 use super::{RouteHandle, RouteShared};
-use crate::config::{Config, DEAD_LETTER_SUFFIX, REPLY_SUFFIX, RouteConfig};
+use crate::config::{Config, REPLY_SUFFIX, RouteConfig};
 use crate::storage::{Persistence, QueueStore};
 use crate::telemetry::traces::Tracer;
 
@@ -266,13 +266,8 @@ impl RouteRegistry {
 
     /// Updates the parts of a route that depend on the other routes.
     fn update_dependent_state(&self, route: &RouteHandle, config: &Config, table: &RouteSet) {
-        let id = route.id();
-        let dead_letter_route = if route.config().forwards_dead_letters {
-            let dead_letter_id = RouteId::new(&format!("{id}{DEAD_LETTER_SUFFIX}"));
-            table.get(&dead_letter_id).map(|handle| &**handle)
-        } else {
-            None
-        };
+        let dead_letter_id = route.config().dead_letter_route.as_ref();
+        let dead_letter_route = dead_letter_id.and_then(|id| table.get(id).map(Arc::as_ref));
         route.update_dependent_state(
             &config.routes,
             &config.acl,

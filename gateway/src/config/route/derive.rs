@@ -85,6 +85,8 @@ impl<'a> RouteLoader<'a> {
         // The plan of a path's reader follows from the plans of its writers.
         let ends = Vec::from_iter(drafts.iter().map(|(_, draft)| (&draft.source, &draft.sink)));
         let order = paths::writers_first(&ends);
+        let default_limit = self.scope.settings.limits.max_message_bytes.get();
+        paths::raise_size_limits(&mut drafts, &order, default_limit);
         let mut drafts = Vec::from_iter(drafts.into_iter().map(Some));
         let mut routes = BTreeMap::<usize, (RouteConfig, RouteOptions)>::new();
         for index in order {
@@ -208,7 +210,7 @@ impl<'a> RouteLoader<'a> {
         options: &RouteOptions,
         out: &mut Diagnostics,
     ) -> Option<(RouteConfig, RouteOptions)> {
-        if !route.forwards_dead_letters {
+        if options.dead_letter.to.map(|to| to.0) != Some(DeadLetterTo::Route) {
             return None;
         }
         let id = format!("{}{DEAD_LETTER_SUFFIX}", route.route.id);
@@ -415,6 +417,7 @@ impl<'a> RouteLoader<'a> {
             replies: weida_engine::engine::route::ReplyPolicy::default(),
             losses: draft.losses(),
         };
+        let dead_letter_route = paths::dead_letter_route(&route.id, &draft, writers);
         let spec = RouteSpec {
             settings: draft.settings(&route, settings.store_is_durable),
             route,
@@ -448,7 +451,7 @@ impl<'a> RouteLoader<'a> {
             delivery_limit: draft.at_least_once_obstacle(options.idempotent),
             max_hops: options.max_hops.get(),
             descriptor_file: protobuf.map(|protobuf| protobuf.descriptor_file.to_path_buf()),
-            forwards_dead_letters: draft.dead_letter_to() == DeadLetterTo::Route,
+            dead_letter_route,
             removes_reply_address: !draft.is_request
                 && destination.iter().any(|(template, _)| template.uses_peer()),
             dead_letter_bounds: draft.dead_letter_bounds(),

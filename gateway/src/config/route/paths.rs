@@ -13,10 +13,10 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::Diagnostics;
 use weida_engine::engine::{Ordering, Overflow, Unroutable};
-use weida_engine::{DeliveryClass, Level, Route};
+use weida_engine::{DeliveryClass, Level, Route, RouteId};
 
 use super::guarantee::RouteDraft;
-use super::{RouteConfig, RouteOptions};
+use super::{DEAD_LETTER_SUFFIX, DeadLetterDestination, DeadLetterTo, RouteConfig, RouteOptions};
 
 /// Describes the destination of a route that publishes at a path which routes read.
 pub(super) fn add_readers(sink: &mut SinkCaps) {
@@ -111,7 +111,8 @@ pub(in crate::config) struct SharedKeys {
     delivery: Option<DeliveryClass>,
     overflow: Option<Overflow>,
     on_unroutable: Option<Unroutable>,
-    ordering: Option<Ordering>,
+    dead_letter_to: Option<DeadLetterTo>,
+    ordering: Ordering,
 }
 
 impl SharedKeys {
@@ -121,12 +122,14 @@ impl SharedKeys {
             delivery: (options.delivery).filter(|class| *class == DeliveryClass::AtMostOnce),
             overflow: options.overflow,
             on_unroutable: options.on_unroutable,
-            ordering: (options.ordering != Ordering::None).then_some(options.ordering),
+            dead_letter_to: options.dead_letter.to.map(|to| to.0),
+            ordering: options.ordering,
         }
     }
 }
 
-/// Gives a reader the [`SharedKeys`] on which its writers agree.
+/// Gives a reader the [`SharedKeys`] of its writers. A value that protects messages needs only one
+/// writer, so that adding a writer weakens nothing. On any other value, all must agree.
 pub(super) fn inherit_keys(draft: &mut RouteDraft, writers: &[&RouteConfig], is_durable: bool) {
     if draft.source.own_path != Some(OwnPath::Published) {
         return;
@@ -147,14 +150,47 @@ pub(super) fn inherit_keys(draft: &mut RouteDraft, writers: &[&RouteConfig], is_
     if let Some(policy) = agreed(writers, |writer| writer.shared_keys.overflow) {
         inherit(&|options| options.overflow = options.overflow.or(Some(policy)));
     }
-    if let Some(policy) = agreed(writers, |writer| writer.shared_keys.on_unroutable) {
+    let keys = || writers.iter().map(|writer| writer.shared_keys);
+    let mut keeping = [Unroutable::Retry, Unroutable::DeadLetter].into_iter();
+    let keeping = keeping.find(|policy| keys().any(|keys| keys.on_unroutable == Some(*policy)));
+    if let Some(policy) =
+        keeping.or_else(|| agreed(writers, |writer| writer.shared_keys.on_unroutable))
+    {
         inherit(&|options| options.on_unroutable = options.on_unroutable.or(Some(policy)));
     }
+    let stops = keys().any(|keys| keys.dead_letter_to == Some(DeadLetterTo::Stop));
+    let agreed_to = agreed(writers, |writer| writer.shared_keys.dead_letter_to);
+    // The writer's own route of dead letters takes those of its readers. See `dead_letter_route`.
+    let to = match agreed_to {
+        _ if stops => Some(DeadLetterTo::Stop),
+        Some(DeadLetterTo::Route) => Some(DeadLetterTo::Store),
+        to => to,
+    };
+    if let Some(to) = to.map(DeadLetterDestination) {
+        inherit(&|options| options.dead_letter.to = options.dead_letter.to.or(Some(to)));
+    }
+    let mut strictest = [Ordering::Total, Ordering::PerKey].into_iter();
     if !draft.section.has("ordering")
-        && let Some(ordering) = agreed(writers, |writer| writer.shared_keys.ordering)
+        && let Some(ordering) = strictest.find(|order| keys().any(|keys| keys.ordering == *order))
     {
         draft.options.ordering = ordering;
     }
+}
+
+/// Returns the route that carries the dead letters of the route `id` to a destination, if any. A reader
+/// without a `dead_letter.to` uses that of its only writer.
+pub(super) fn dead_letter_route(
+    id: &RouteId,
+    draft: &RouteDraft,
+    writers: &[&RouteConfig],
+) -> Option<RouteId> {
+    if draft.dead_letter_to() == DeadLetterTo::Route {
+        return Some(RouteId::new(&format!("{id}{DEAD_LETTER_SUFFIX}")));
+    }
+    if draft.source.own_path != Some(OwnPath::Published) || draft.section.has("dead_letter.to") {
+        return None;
+    }
+    agreed(writers, |writer| writer.dead_letter_route.clone())
 }
 
 /// Returns the value that all writers have.
@@ -189,6 +225,28 @@ pub(crate) fn writers_first(ends: &[(&SourceCaps, &SinkCaps)]) -> Vec<usize> {
         order.push(readers.remove(next));
     }
     order
+}
+
+/// Lets each writer without a `max_message_bytes` take what its readers have asked for. `order` is
+/// from [`writers_first`].
+pub(super) fn raise_size_limits(
+    drafts: &mut [(String, RouteDraft)],
+    order: &[usize],
+    default: usize,
+) {
+    for index in order.iter().rev() {
+        let reader = &drafts[*index].1;
+        let limit = reader.options.max_message_bytes;
+        if !reader.options.enabled || limit.is_none_or(|limit| limit.get() <= default) {
+            continue;
+        }
+        let source = reader.source.clone();
+        for (_, writer) in drafts.iter_mut() {
+            if writer.sink.is_read_by(&source) && !writer.section.has("max_message_bytes") {
+                writer.options.max_message_bytes = writer.options.max_message_bytes.max(limit);
+            }
+        }
+    }
 }
 
 /// Returns the routes that bring the messages of `route` into the gateway. That is `route` itself,

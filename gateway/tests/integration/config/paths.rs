@@ -1,7 +1,7 @@
 //! The plans of routes that meet at a path.
 
 use weida_engine::DeliveryClass::{AtLeastOnce, AtMostOnce};
-use weida_engine::engine::{Overflow, Unroutable};
+use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use weida_engine::{RouteId, SourceKind};
 
 use crate::common::config::{assert_valid, codes, load_with, repository_path};
@@ -87,6 +87,28 @@ fn reader_inherits_the_keys_on_which_its_writers_agree() {
         overflow(&[(READ, TO_B), (QUEUE, WRITE), (A, WRITE)], ""),
         Overflow::Block
     );
+}
+
+#[test]
+fn second_writer_weakens_no_key_of_the_first() {
+    let keys = "on_unroutable = 'retry'\nordering = 'total'\ndead_letter.to = 'stop'";
+    let text = with_routes(&[(READ, TO_B), (A, WRITE), (QUEUE, WRITE)]) + keys;
+    let (config, _) = load_with(&text, &[]).expect("at most warnings");
+    let reader = &config.routes[0].settings;
+    assert_eq!(reader.on_unroutable, Unroutable::Retry);
+    assert_eq!(reader.ordering, Ordering::Total);
+    assert_eq!(reader.dead_letter, DeadLetterTarget::Stop);
+}
+
+#[test]
+fn dead_letters_and_size_limit_cover_both_routes() {
+    let text = with_routes(&[(READ, TO_B), (QUEUE, WRITE)]);
+    let text = text.replace("'r0'", "'r0'\nmax_message_bytes = '4MiB'");
+    let text = format!("{text}dead_letter.to = {{ {TO_B} }}");
+    let (config, _) = load_with(&text, &[]).expect("at most warnings");
+    let carrier = Some(RouteId::new("r1.dead"));
+    assert_eq!(config.routes[0].dead_letter_route, carrier);
+    assert_eq!(config.routes[1].route.max_message_bytes, 4 << 20);
 }
 
 #[test]
