@@ -327,9 +327,13 @@ impl World {
                 return;
             }
         }
+        let state =
+            |route: &Arc<RouteHandle>| (route.status(Instant::now()), route.engine().counters());
         panic!(
-            "replies {:?} and requests {:?} are left",
-            self.on_the_way, self.unacknowledged
+            "replies {:?} and requests {:?} are left: {:?}",
+            self.on_the_way,
+            self.unacknowledged,
+            self.gateway.routes.each_ref().map(state)
         );
     }
 }
