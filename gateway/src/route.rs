@@ -33,7 +33,7 @@ use weida_engine::adapter::{
     AnyEnd, DeliveryReports, FanOut, GraphNode, OwnPath, RouteStats, TopicDrops, Upstream,
 };
 use weida_engine::engine::{
-    End, Overflow, Parts, RouteEnds, RouteFilter, RouteStore, Span, Status,
+    Call, End, Overflow, Parts, RouteEnds, RouteFilter, RouteStore, Span, Status,
 };
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::metrics::RouteState;
@@ -69,6 +69,7 @@ pub struct RouteShared {
     pub(crate) ends: ArcSwapOption<RouteEnds>,
     timer: watch::Sender<Option<Timer>>,
     reply_route: ArcSwapOption<ReplyRoute>,
+    calls: Mutex<mpsc::UnboundedReceiver<Call>>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
     pub(crate) moves: (mpsc::Sender<SpoolMove>, Mutex<mpsc::Receiver<SpoolMove>>),
     /// Whether the route has not started yet, or was removed and has drained.
@@ -85,8 +86,10 @@ impl RouteShared {
         let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
         let (replays, replay_rx) = mpsc::channel(MAX_REPLAYS);
         let (moves, move_rx) = mpsc::channel(MAX_REPLAYS);
+        let engine = Engine::new(id.clone(), store);
         Arc::new(Self {
-            engine: Engine::new(id.clone(), store),
+            calls: Mutex::new(engine.calls()),
+            engine,
             storage,
             stats: Arc::default(),
             taps: Arc::default(),
@@ -149,9 +152,10 @@ impl RouteShared {
         let engine = self.engine.clone();
         let maintenance = stop.run_until_cancelled(maintenance);
         let own_ends = stop.run_until_cancelled(async {
+            let mut calls = self.calls.lock().await;
             tokio::join!(
                 timer::run(self.timer.subscribe()),
-                replies::forward(self.engine.calls(), &self.reply_route),
+                replies::forward(&mut calls, &self.reply_route),
             )
         });
         let run =

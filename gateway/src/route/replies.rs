@@ -32,7 +32,7 @@ pub(super) struct ReplyRoute {
 
 /// Forwards the replies among `calls`, and fails each call that gets none in time.
 pub(super) async fn forward(
-    mut calls: mpsc::UnboundedReceiver<Call>,
+    calls: &mut mpsc::UnboundedReceiver<Call>,
     route: &ArcSwapOption<ReplyRoute>,
 ) {
     let mut unanswered = BTreeMap::<DeliveryId, (Completer, Instant)>::new();
@@ -43,7 +43,10 @@ pub(super) async fn forward(
         tokio::select! {
             call = calls.recv() => {
                 let Some(Call { id, completer, replied }) = call else { return };
-                let Some(route) = route.load_full() else { continue };
+                let Some(route) = route.load_full() else {
+                    completer.fail(id, Outcome::Unavailable, "the route of the replies is starting");
+                    continue;
+                };
                 if let Some((request, reply)) = replied {
                     unanswered.remove(&id);
                     forwarding.push(send(route, to_message(&request, *reply), completer, id));
