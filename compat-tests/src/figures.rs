@@ -30,7 +30,9 @@ pub enum ReportError {
     #[error("the results are from different commits ({0}, {1}); run `compat-tests/bench all`")]
     DifferentCommits(String, String),
     /// A case that the README shows has no result.
-    #[error("the README shows the case {0:?}, which has no result; correct its name")]
+    #[error(
+        "the README shows the case {0:?}, which has no result; run `compat-tests/bench readme`"
+    )]
     MissingCase(&'static str),
     /// The README has no table to replace.
     #[error("the README has no table whose first column is `Workload`")]

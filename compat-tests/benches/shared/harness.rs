@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use weida_compat_tests::figures::{
-    BenchTarget, Better, Figure, Sample, Samples, ThirdContender, is_headline,
-};
+use weida_compat_tests::figures::{BenchTarget, Better, Figure, Sample, Samples, ThirdContender};
 use weida_testkit::load::{Load, Machine, RunLength, RunResult};
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -53,7 +51,7 @@ pub(crate) struct Case<W> {
 /// The command-line options.
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
-    /// The full name of a case, or a substring that selects several. `README` selects its rows.
+    /// The full name of a case, or a substring that selects several.
     pub(crate) case: Option<String>,
     pub(crate) only: Option<Contender>,
     pub(crate) rounds: usize,
@@ -132,9 +130,6 @@ pub(crate) async fn run<W, S: Into<Sample>>(
     // An exact match takes precedence over substring matches.
     let exact = cases.iter().any(|case| Some(case.name) == name);
     let is_selected = |case: &&Case<W>| {
-        if name == Some("README") {
-            return is_headline(case.name);
-        }
         name.is_none_or(|name| case.name == name || !exact && case.name.contains(name))
     };
     let mut take_sample = async |case: &Case<W>, contender| {

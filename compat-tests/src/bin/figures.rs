@@ -1,5 +1,5 @@
-//! `figures book|readme REPOSITORY RESULTS`: updates `docs/reference/benchmarks.md` and its charts,
-//! or the README's table, from a folder with the JSON results of some or all benchmarks.
+//! `figures REPOSITORY RESULTS`: updates `docs/reference/benchmarks.md`, its charts and the README's
+//! table from a folder with the JSON results of some or all benchmarks.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -11,16 +11,16 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use weida_compat_tests::figures::{
-    BENCHMARKS, Figure, check_commit, link_chart, page, plots, readme,
+    BENCHMARKS, Figure, check_commit, is_headline, link_chart, page, plots, readme,
 };
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [part, root, results] = arguments.as_slice() else {
-        eprintln!("usage: figures book|readme REPOSITORY RESULTS");
+    let [root, results] = arguments.as_slice() else {
+        eprintln!("usage: figures REPOSITORY RESULTS");
         return ExitCode::from(2);
     };
-    match write(part, Path::new(root), Path::new(results)) {
+    match write(Path::new(root), Path::new(results)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("figures: {error}");
@@ -29,7 +29,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn write(part: &str, root: &Path, results: &Path) -> Result<(), Box<dyn Error>> {
+fn write(root: &Path, results: &Path) -> Result<(), Box<dyn Error>> {
     let mut benchmarks = Vec::new();
     for name in BENCHMARKS {
         let file = results.join(format!("{name}.json"));
@@ -46,14 +46,15 @@ fn write(part: &str, root: &Path, results: &Path) -> Result<(), Box<dyn Error>> 
         benchmarks.push((name, figures));
     }
     check_commit(&benchmarks)?;
-    if part == "readme" {
+    // The README repeats rows of the page, so the page must not change them alone.
+    let mut all_figures = benchmarks.iter().flat_map(|(_, figures)| figures);
+    if all_figures.any(|figure| is_headline(&figure.name)) {
         let file = root.join("README.md");
         std::fs::write(
             &file,
             readme(&std::fs::read_to_string(&file)?, &benchmarks)?,
         )?;
         println!("wrote the table in README.md");
-        return Ok(());
     }
     if benchmarks.iter().any(|(name, _)| *name == "links") {
         std::fs::write(root.join("docs/images/link.svg"), link_chart(&benchmarks)?)?;

@@ -11,41 +11,26 @@ pub(super) struct Headline {
 }
 
 /// The cases whose reference is a program that a user would choose instead, whichever wins.
-pub(super) const HEADLINES: [Headline; 10] = [
+pub(super) const HEADLINES: [Headline; 7] = [
     Headline {
         benchmark: "gateway",
         case: "devices, listener, 8 000/s: p50",
         label: "Serve 500 devices at 8 000 messages/s, median latency",
     },
     Headline {
-        benchmark: "gateway",
-        case: "devices, listener, 8 000/s: p99",
-        label: "The same, p99",
+        benchmark: "mqtt",
+        case: "login storm, Mosquitto's hashes",
+        label: "Log in 8 000 devices at once",
     },
     Headline {
         benchmark: "gateway",
-        case: "devices, bridge, 8 000/s: p50",
-        label: "Bridge 500 devices at 8 000 messages/s, median latency",
+        case: "devices, bridge: highest rate without loss",
+        label: "Bridge two brokers, highest rate without loss",
     },
     Headline {
         benchmark: "gateway",
-        case: "devices, bridge, 8 000/s: p99",
-        label: "The same, p99",
-    },
-    Headline {
-        benchmark: "gateway",
-        case: "MQTT to a second broker, QoS 1",
-        label: "Bridge two MQTT brokers, QoS 1",
-    },
-    Headline {
-        benchmark: "amqp",
-        case: "MQTT to queue, QoS 1",
-        label: "MQTT clients to a RabbitMQ queue, QoS 1",
-    },
-    Headline {
-        benchmark: "routes",
-        case: "MQTT client to NATS subject, QoS 0",
-        label: "MQTT clients to NATS, CPU time per message",
+        case: "devices, bridge, 500/s: p50",
+        label: "Bridge 500 messages/s, median latency",
     },
     Headline {
         benchmark: "routes",
