@@ -193,11 +193,14 @@ pub struct Samples {
 impl Samples {
     /// Returns the text that follows each contender's result. It is empty except for a latency.
     fn arrival_notes(&self) -> [String; 3] {
-        // Rounded down, so that a loss never shows as 100 %.
-        let note = |share: f64| format!(", {} % arrived", (share * 1e4).floor() / 100.0);
-        self.arrived
-            .map(|share| share.map_or_else(String::new, note))
+        self.arrived.map(arrival_note)
     }
+}
+
+fn arrival_note(arrived: Option<f64>) -> String {
+    // Rounded down, so that a loss never shows as 100 %.
+    let note = |share: f64| format!(", {} % arrived", (share * 1e4).floor() / 100.0);
+    arrived.map_or_else(String::new, note)
 }
 
 /// The result of one contender in one round.

@@ -1,6 +1,6 @@
 //! Generates the README's table of results.
 
-use super::{Better, Figure, Ratio, ReportError, find, format_amount, median};
+use super::{Better, Figure, Ratio, ReportError, Role, arrival_note, find, format_amount, median};
 
 /// A row of the table.
 pub(super) struct Headline {
@@ -76,16 +76,40 @@ pub fn readme(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> Result<Stri
 }
 
 fn row(label: &str, figure: &Figure) -> String {
-    let amount = |samples: &[f64]| median(samples.to_vec()).map_or_else(String::new, format_amount);
-    let [our_note, reference_note, _] = figure.samples.arrival_notes();
+    let samples = &figure.samples;
+    let amount = |values: &[f64]| median(values.to_vec()).map_or_else(String::new, format_amount);
+    let [our_note, reference_note, third_note] = samples.arrived.map(loss_note);
+    let baseline = match &figure.third {
+        Some(third) if third.is == Role::Baseline && !samples.third.is_empty() => {
+            format!("; {}: {}{third_note}", third.name, amount(&samples.third))
+        }
+        Some(_) | None => String::new(),
+    };
+    let verdict = if is_loss(samples.arrived[0]) {
+        "worse (lost messages)".to_owned()
+    } else {
+        comparison(figure.ratio(), figure.better)
+    };
     format!(
-        "| {label} | {} {}{our_note} | {}: {}{reference_note} | {} |\n",
-        amount(&figure.samples.ours),
+        "| {label} | {} {}{our_note} | {}: {}{reference_note}{baseline} | {verdict} |\n",
+        amount(&samples.ours),
         figure.unit,
         figure.reference,
-        amount(&figure.samples.reference),
-        comparison(figure.ratio(), figure.better),
+        amount(&samples.reference),
     )
+}
+
+fn is_loss(arrived: Option<f64>) -> bool {
+    arrived.is_some_and(|share| share < 1.0)
+}
+
+/// Returns the text that follows a result. It is empty unless a round lost messages.
+fn loss_note(arrived: Option<f64>) -> String {
+    if is_loss(arrived) {
+        arrival_note(arrived)
+    } else {
+        String::new()
+    }
 }
 
 /// Describes a ratio. It is shown only if all rounds have the same winner.

@@ -206,6 +206,26 @@ fn readme_shows_a_ratio_only_if_all_rounds_have_the_same_winner() {
 }
 
 #[test]
+fn readme_calls_a_loss_worse_whatever_the_ratio() {
+    for ours in [[50.0; 3], [50.0, 100.0, 150.0]] {
+        let mut results = headlines(Better::Lower, &ours);
+        results[0].1[0].samples.arrived = [Some(0.999_999), Some(1.0), None];
+        let text = readme(README, &results).unwrap();
+        let row = ", 99.99 % arrived | published: 100 | worse (lost messages) |";
+        assert!(text.contains(row), "{text}");
+    }
+}
+
+#[test]
+fn readme_shows_a_baseline_beside_the_alternative() {
+    let mut results = headlines(Better::Lower, &[150.0; 3]);
+    results[0].1[0].samples.third = vec![120.0; 3];
+    let text = readme(README, &results).unwrap();
+    let row = "| published: 100; raw QUIC: 120 | 1.50 (worse) |";
+    assert!(text.contains(row), "{text}");
+}
+
+#[test]
 fn readme_does_not_depend_on_targets_or_other_cases() {
     let mut results = headlines(Better::Higher, &[200.0; 3]);
     let expected = readme(README, &results).unwrap();
