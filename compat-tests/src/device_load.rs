@@ -15,7 +15,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use weida_testkit::gateway::base_config;
-use weida_testkit::{Gateway, Process, TIMEOUT, free_port, mosquitto, raw_mqtt};
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, free_port, mosquitto, raw_mqtt};
 
 use crate::bench_gateway;
 
@@ -39,6 +39,8 @@ pub enum Setup {
     MosquittoBridge,
     /// Two Mosquittos with a gateway between them.
     GatewayBridge,
+    /// Two Mosquittos with a process between them that only copies bytes.
+    RelayBridge,
 }
 
 /// The size of a run.
@@ -60,7 +62,7 @@ pub struct Measurement {
     pub latencies: Vec<Duration>,
     /// The time from the first write to the last read.
     pub duration: Duration,
-    /// The CPU time of all brokers and gateways together.
+    /// The CPU time of all programs of the setup together.
     pub cpu_time: Duration,
 }
 
@@ -68,7 +70,8 @@ pub struct Measurement {
 struct Servers {
     device_port: u16,
     subscriber_port: u16,
-    brokers: Vec<Process>,
+    /// The brokers and the relay.
+    processes: Vec<Process>,
     gateway: Option<Gateway>,
 }
 
@@ -79,7 +82,7 @@ impl Servers {
         let mut servers = Self {
             device_port: first,
             subscriber_port: second,
-            brokers: Vec::new(),
+            processes: Vec::new(),
             gateway: None,
         };
         match setup {
@@ -104,6 +107,14 @@ impl Servers {
                 servers.add_broker(folder, second, "").await;
                 servers.gateway = Some(start_gateway(&bridge_tables(first, second), wrapper).await);
             }
+            Setup::RelayBridge => {
+                servers.add_broker(folder, first, "").await;
+                servers.add_broker(folder, second, "").await;
+                let relay = Process::builder(bin("mqtt-relay").unwrap())
+                    .args([first.to_string(), second.to_string()])
+                    .ready(Ready::Line("subscribed".to_owned()));
+                servers.processes.push(relay.spawn().await.unwrap());
+            }
         }
         servers
     }
@@ -111,12 +122,12 @@ impl Servers {
     async fn add_broker(&mut self, folder: &Path, port: u16, more_settings: &str) {
         let settings = [mosquitto::ANONYMOUS, MOSQUITTO_SETTINGS, more_settings].concat();
         let broker = mosquitto::start(folder, port, &settings).await;
-        self.brokers.push(broker);
+        self.processes.push(broker);
     }
 
     fn cpu_time(&self) -> Duration {
         let gateway = self.gateway.as_ref().map(|gateway| &gateway.process);
-        let processes = self.brokers.iter().chain(gateway);
+        let processes = self.processes.iter().chain(gateway);
         processes.map(|process| process.cpu_time().unwrap()).sum()
     }
 }

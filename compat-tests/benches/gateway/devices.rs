@@ -3,7 +3,7 @@
 use weida_compat_tests::device_load::{DeviceLoad, Setup, count_instructions, measure};
 use weida_compat_tests::figures::Sample;
 
-use super::harness::{BenchResult, Options};
+use super::harness::{BenchResult, Contender, Options};
 
 const DEVICES: usize = 500;
 /// The rate at which the search for the highest one starts.
@@ -18,6 +18,19 @@ pub(crate) enum Role {
     Bridge,
 }
 
+impl Role {
+    /// Returns the programs of a contender. Only a bridge has a baseline.
+    const fn setup(self, contender: Contender) -> Setup {
+        match (self, contender) {
+            (Self::Listener, Contender::Ours) => Setup::Listener,
+            (Self::Listener, Contender::Reference | Contender::Third) => Setup::Mosquitto,
+            (Self::Bridge, Contender::Ours) => Setup::GatewayBridge,
+            (Self::Bridge, Contender::Reference) => Setup::MosquittoBridge,
+            (Self::Bridge, Contender::Third) => Setup::RelayBridge,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Metric {
     P50,
@@ -27,18 +40,13 @@ pub(crate) enum Metric {
 
 /// Returns one sample in microseconds, at `rate` readings per second.
 pub(crate) async fn sample(
-    use_gateway: bool,
+    contender: Contender,
     role: Role,
     rate: u32,
     metric: Metric,
     options: &Options,
 ) -> BenchResult<Sample> {
-    let setup = match (role, use_gateway) {
-        (Role::Listener, true) => Setup::Listener,
-        (Role::Listener, false) => Setup::Mosquitto,
-        (Role::Bridge, true) => Setup::GatewayBridge,
-        (Role::Bridge, false) => Setup::MosquittoBridge,
-    };
+    let setup = role.setup(contender);
     let load = load(rate, options);
     let measurement = measure(setup, load).await;
     let arrived = measurement.latencies.len();
@@ -58,10 +66,7 @@ pub(crate) async fn sample(
 
 /// Returns the gateway's instructions per reading, at a rate at which valgrind sees each alone.
 pub(crate) async fn instructions(role: Role) -> f64 {
-    let setup = match role {
-        Role::Listener => Setup::Listener,
-        Role::Bridge => Setup::GatewayBridge,
-    };
+    let setup = role.setup(Contender::Ours);
     let load = DeviceLoad {
         devices: 50,
         rate: 50,
@@ -71,12 +76,8 @@ pub(crate) async fn instructions(role: Role) -> f64 {
 }
 
 /// Doubles the rate until a bridge loses readings or falls behind, and then bisects.
-pub(crate) async fn highest_lossless_rate(use_gateway: bool, options: &Options) -> f64 {
-    let setup = if use_gateway {
-        Setup::GatewayBridge
-    } else {
-        Setup::MosquittoBridge
-    };
+pub(crate) async fn highest_lossless_rate(contender: Contender, options: &Options) -> f64 {
+    let setup = Role::Bridge.setup(contender);
     let steps = if options.is_smoke { 1 } else { SEARCH_STEPS };
     let mut carried = 0;
     let mut failed = None;

@@ -1,6 +1,6 @@
 //! The cases of the gateway benchmark and their performance targets.
 
-use weida_compat_tests::figures::{BenchTarget, Better, Sample};
+use weida_compat_tests::figures::{BenchTarget, Better, Sample, ThirdContender};
 
 use super::devices::{self, Metric, Role};
 use super::harness::{self, Contender, Options};
@@ -46,6 +46,7 @@ pub(crate) enum Workload {
 }
 
 const MOSQUITTO: &str = "Mosquitto";
+const RELAY: &str = "byte-copying relay";
 
 const fn case(
     name: &'static str,
@@ -75,8 +76,22 @@ const fn device_case(name: &'static str, role: Role, rate: u32, metric: Metric) 
         Role::Listener => MOSQUITTO,
         Role::Bridge => "Mosquitto's bridge",
     };
-    let workload = Workload::Devices { role, rate, metric };
-    case(name, "µs", Better::Lower, reference, None, workload)
+    Case {
+        name,
+        unit: "µs",
+        better: Better::Lower,
+        reference,
+        third: match role {
+            Role::Listener => None,
+            Role::Bridge => Some(ThirdContender::baseline(RELAY)),
+        },
+        aim: BenchTarget {
+            ratio: None,
+            of_third: None,
+            at_most: None,
+        },
+        workload: Workload::Devices { role, rate, metric },
+    }
 }
 
 const fn instruction_case(name: &'static str, role: Role, at_most: f64) -> Case {
@@ -254,31 +269,36 @@ pub(crate) const CASES: &[Case] = &[
         Metric::CpuTime,
     ),
     device_case(
-        "devices, bridge, 8 000/s: p50",
+        "devices, bridge, 2 000/s: p50",
         Role::Bridge,
-        8000,
+        2000,
         Metric::P50,
     ),
     device_case(
-        "devices, bridge, 8 000/s: p99",
+        "devices, bridge, 2 000/s: p99",
         Role::Bridge,
-        8000,
+        2000,
         Metric::P99,
     ),
     device_case(
-        "devices, bridge, 8 000/s: CPU",
+        "devices, bridge, 2 000/s: CPU",
         Role::Bridge,
-        8000,
+        2000,
         Metric::CpuTime,
     ),
-    case(
-        "devices, bridge: highest rate without loss",
-        "messages/s",
-        Better::Higher,
-        "Mosquitto's bridge",
-        Some(1.0),
-        Workload::LosslessRate,
-    ),
+    Case {
+        name: "devices, bridge: highest rate without loss",
+        unit: "messages/s",
+        better: Better::Higher,
+        reference: "Mosquitto's bridge",
+        third: Some(ThirdContender::baseline(RELAY)),
+        aim: BenchTarget {
+            ratio: Some(1.0),
+            of_third: None,
+            at_most: None,
+        },
+        workload: Workload::LosslessRate,
+    },
     instruction_case("devices, listener: instructions", Role::Listener, 21_000.0),
     instruction_case("devices, bridge: instructions", Role::Bridge, 47_000.0),
 ];
@@ -291,11 +311,8 @@ pub(crate) async fn run(
 ) -> BenchResult<Option<Sample>> {
     let is_latency = matches!(workload, Workload::Latency { .. } | Workload::Reload);
     let length = options.length();
-    let use_gateway = match contender {
-        Contender::Ours => true,
-        Contender::Reference => false,
-        Contender::Third => return Ok(None),
-    };
+    // The harness runs a third contender only in the cases that name one.
+    let use_gateway = contender == Contender::Ours;
     match workload {
         Workload::ToBroker { qos } => throughput::to_broker(use_gateway, length, qos)
             .await
@@ -315,14 +332,14 @@ pub(crate) async fn run(
         Workload::StartupTime => latency::startup_time(use_gateway).await,
         Workload::Reload => latency::reload(use_gateway, length).await,
         Workload::Devices { role, rate, metric } => {
-            return devices::sample(use_gateway, role, rate, metric, options)
+            return devices::sample(contender, role, rate, metric, options)
                 .await
                 .map(Some);
         }
         // A debug build is too slow for valgrind.
         Workload::Instructions(_) if !use_gateway || options.is_smoke => return Ok(None),
         Workload::Instructions(role) => Ok(devices::instructions(role).await),
-        Workload::LosslessRate => Ok(devices::highest_lossless_rate(use_gateway, options).await),
+        Workload::LosslessRate => Ok(devices::highest_lossless_rate(contender, options).await),
     }
     .map(|value| Some(Sample::lossless(value, is_latency)))
 }

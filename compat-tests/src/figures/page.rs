@@ -66,8 +66,11 @@ gateway writes messages to disk, whereas Mosquitto queues them in memory.
 
 In the `devices` cases, 500 clients send single QoS 1 readings of 200 B on a schedule. The gateway has
 its default settings, and is either their broker or the bridge between two Mosquittos. The CPU time
-is per reading, for all brokers and gateways together. Mosquitto has its default queue of 1 000
+is per reading, for all of these programs together. Mosquitto has its default queue of 1 000
 messages. A rate is without loss if all readings arrive, at most a tenth of the run behind schedule.
+
+Mosquitto's bridge runs inside a broker, whereas the gateway is a third process. The baseline shows
+what that alone costs: it is a process that only copies bytes between the two brokers.
 ";
 
 const ROUTES: &str = "

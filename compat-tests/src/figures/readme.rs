@@ -29,8 +29,8 @@ pub(super) const HEADLINES: [Headline; 7] = [
     },
     Headline {
         benchmark: "gateway",
-        case: "devices, bridge, 500/s: p50",
-        label: "Bridge 500 messages/s, median latency",
+        case: "devices, bridge, 2 000/s: p50",
+        label: "Bridge 2 000 messages/s, median latency",
     },
     Headline {
         benchmark: "routes",

@@ -14,6 +14,7 @@ async fn scheduled_readings_arrive_in_every_setup() {
         Setup::Listener,
         Setup::MosquittoBridge,
         Setup::GatewayBridge,
+        Setup::RelayBridge,
     ] {
         let measurement = measure(setup, load).await;
         assert_eq!(measurement.latencies.len(), load.readings, "{setup:?}");
