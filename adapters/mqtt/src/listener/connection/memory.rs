@@ -130,7 +130,7 @@ impl ConnectionDriver {
     fn admit_packet(&mut self, received: usize, total: usize) -> bool {
         self.share.admit_packet(received, total);
         // A packet that waits for the budget must not keep the turn from the one that has room.
-        if total == 0 || self.share.is_waiting() {
+        if total == 0 || self.share.is_waiting() || self.share.is_starved() {
             self.turn = None;
             return !self.share.is_waiting();
         }
