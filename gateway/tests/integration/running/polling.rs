@@ -10,13 +10,16 @@ use parking_lot::Mutex;
 use crate::common::config::{diagnostics, load_with};
 use crate::common::running::{BlockingGateway, MQTT, wait_until};
 
+/// A path, with the status and the body of its answers.
+type Answer = (&'static str, u16, &'static str);
+
 /// A web server that records the path and body of each request.
 #[derive(Clone)]
 struct Server {
     address: SocketAddr,
     requests: Arc<Mutex<Vec<(String, String)>>>,
-    /// The status and body of the answers to each path. Any other path gets an empty 200.
-    answers: Arc<Mutex<Vec<(&'static str, u16, &'static str)>>>,
+    /// Any other path gets an empty 200.
+    answers: Arc<Mutex<Vec<Answer>>>,
 }
 
 impl Server {

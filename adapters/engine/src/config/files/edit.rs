@@ -262,6 +262,7 @@ mod tests {
         assert_eq!(fs::read(&file).unwrap(), old);
         let path = file.path().to_owned();
         let reader = std::thread::spawn(move || super::super::read_small(&path, 99).unwrap());
+        #[expect(clippy::disallowed_methods, reason = "the reader has to meet the lock")]
         sleep(LOCK_INTERVAL * 5);
         locked.save(b"carl:3\n", 0o600).unwrap();
         assert_eq!(reader.join().unwrap(), b"carl:3\n");

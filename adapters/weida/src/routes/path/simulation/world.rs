@@ -266,7 +266,6 @@ impl World {
         world
     }
 
-    #[expect(clippy::print_stderr, reason = "the replay of one seed")]
     fn log(&self, event: std::fmt::Arguments<'_>) {
         if self.trace {
             eprintln!("{:.1?} {event}", self.started_at.elapsed());
