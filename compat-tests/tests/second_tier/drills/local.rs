@@ -231,7 +231,7 @@ pub(super) async fn zmq_clients(drill: Drill<'_>) {
         .expect_alarm(
             &gateway,
             ["messages_dropped", "out"],
-            ["queue_full", "overflow"],
+            ["queue_full", "Speed up"],
         )
         .await;
     drill.expect_healthy(&gateway).await;
