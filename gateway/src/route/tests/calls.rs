@@ -252,6 +252,8 @@ impl World {
             !self.has_timer || self.open_calls.len() <= 1,
             "ticks overlap"
         );
+        // A sink would give up a slow call at its deadline.
+        assert!(self.open_calls.iter().all(|call| call.deadline.is_none()));
         if self.states[0] == State::Silent {
             return;
         }

@@ -383,7 +383,8 @@ impl RouteCore {
             if is_lost && !is_returned {
                 outcome = Outcome::Dropped(DropCause::Shutdown);
             }
-            let counted = if is_returned && self.settings.tick_period.is_some() {
+            let has_failed = is_returned || matches!(outcome, Outcome::Indeterminate);
+            let counted = if has_failed && self.settings.tick_period.is_some() {
                 &Outcome::Expired
             } else if is_returned {
                 &Outcome::Unavailable

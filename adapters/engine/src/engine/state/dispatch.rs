@@ -249,12 +249,17 @@ impl RouteCore {
                 .min();
             Arc::make_mut(&mut envelope).deliver_by = earliest;
         }
+        // A tick expires only while it waits. Its call may take longer than the period.
+        let deadline = match self.settings.tick_period {
+            Some(_) => entry.envelope.deadline(),
+            None => entry.deadline(),
+        };
         Delivery {
             id: DeliveryId { serial, index },
             envelope,
             key: entry.key,
             attempt: entry.attempts,
-            deadline: entry.deadline(),
+            deadline,
         }
     }
 
