@@ -212,7 +212,7 @@ impl RouteRegistry {
             self.start_tasks(route, tasks);
         }
 
-        let mut draining = Vec::new();
+        let mut draining = Vec::<DrainingRoute>::new();
         for old in before.all() {
             if table.get(old.id()).is_some() {
                 continue;
@@ -225,13 +225,25 @@ impl RouteRegistry {
             let delivery_time = delivery_time(old.config(), config);
             let route = Arc::clone(old);
             let caller = old.config().replies_of().and_then(|id| before.get(id));
-            let caller = caller.map(|caller| caller.engine().clone());
+            let caller = caller.map(|caller| {
+                let removed = draining
+                    .iter()
+                    .find(|other| other.route.id() == caller.id());
+                (
+                    caller.engine().clone(),
+                    removed.map(|removed| removed.drained.clone()),
+                )
+            });
             let drained = CancellationToken::new();
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
                 // The calls that are still open need this route for their replies.
-                if let Some(caller) = caller {
-                    let _: Result<(), _> = timeout(delivery_time, caller.finished()).await;
+                match caller {
+                    Some((_, Some(drained))) => drained.cancelled().await,
+                    Some((caller, None)) => {
+                        let _: Result<(), _> = timeout(delivery_time, caller.finished()).await;
+                    }
+                    None => {}
                 }
                 drain_removed_route(&route, delivery_time).await;
                 if route.ends().is_active() {
