@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::PrivatePkcs8KeyDer;
-use socket2::{Socket, TcpKeepalive};
+use socket2::Socket;
 use tokio::task::JoinSet;
 use weida_engine::metrics::RouteState;
 use weida_gateway::monitor::ReloadResult;
@@ -187,6 +187,15 @@ fn set_dropping(_: &Socket, _: bool) {
     panic!("this check needs Linux");
 }
 
+/// Returns whether the kernel still has the client's end of a server's `socket`.
+fn has_other_end(socket: &Socket) -> bool {
+    let port = |address: socket2::SockAddr| address.as_socket().unwrap().port();
+    let client = port(socket.peer_addr().unwrap());
+    let server = port(socket.local_addr().unwrap());
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    table.contains(&format!("0100007F:{client:04X} 0100007F:{server:04X}"))
+}
+
 /// A firewall forgets the open connections while a message is on its way. The route resumes on a
 /// new one. It has reset the old one, so that message does not arrive after a newer one.
 pub(crate) async fn dead_connection(peer: &dyn Peer) {
@@ -211,15 +220,13 @@ pub(crate) async fn dead_connection(peer: &dyn Peer) {
         return;
     }
 
+    // The reset is dropped too. After an orderly close, the kernel would keep the socket and go on
+    // sending.
+    let is_reset = || !forgotten.iter().all(|socket| has_other_end(socket));
+    gateway.wait_for("a reset", is_reset).await;
     for socket in &forgotten {
         set_dropping(socket, false);
-        // The reset was dropped too. The gateway's kernel repeats it for a probe.
-        let probe_soon = TcpKeepalive::new().with_time(Duration::from_secs(1));
-        socket.set_tcp_keepalive(&probe_soon).unwrap();
     }
-    gateway
-        .wait_for("a reset", || server.script.resets() > 0)
-        .await;
     assert_eq!(server.accepted().last().unwrap(), "a2");
 }
 
