@@ -131,6 +131,8 @@ struct World {
     on_the_way: BTreeSet<u64>,
     /// The numbers that the responder has answered since the last crash.
     answered: BTreeSet<u64>,
+    /// The messages that the source has sent again. The spool may have them too.
+    redelivered: BTreeSet<u64>,
     arrived: BTreeSet<u64>,
     newest: BTreeMap<String, u64>,
 }
@@ -157,6 +159,7 @@ impl World {
             open_calls: Vec::new(),
             on_the_way: BTreeSet::new(),
             answered: BTreeSet::new(),
+            redelivered: BTreeSet::new(),
             arrived: BTreeSet::new(),
             newest: BTreeMap::new(),
             has_timer,
@@ -199,6 +202,7 @@ impl World {
         self.gateway = Gateway::start(&self.disk, self.has_timer).await;
         self.started_at = virtual_clock();
         self.source = self.gateway.routes[0].ends().source();
+        self.redelivered.extend(&self.unacknowledged);
         self.ready.append(&mut self.unacknowledged);
         self.open_calls.clear();
         self.answered.clear();
@@ -271,7 +275,8 @@ impl World {
                 } else {
                     number_of(&call.envelope)
                 };
-                assert!(self.answered.insert(number), "call {number} repeats");
+                let is_needed = self.answered.insert(number) || self.redelivered.contains(&number);
+                assert!(is_needed, "call {number} repeats");
                 self.on_the_way.insert(number);
                 reply.payload = number.to_be_bytes().to_vec().into();
             }
