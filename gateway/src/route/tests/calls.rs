@@ -324,10 +324,13 @@ impl World {
         let calls_before = self.next;
         for _ in 0..1200 {
             self.step().await;
-            let has_resumed = !self.has_timer || self.next > calls_before;
+            let is_done = if self.has_timer {
+                self.next > calls_before
+            } else {
+                self.arrived.len() as u64 == self.next
+            };
             let waiting = self.on_the_way.len() + self.ready.len() + self.unacknowledged.len();
-            if has_resumed && waiting == 0 {
-                assert!(self.has_timer || self.arrived.len() as u64 == self.next);
+            if is_done && waiting == 0 {
                 for route in &self.gateway.routes {
                     assert_eq!(route.engine().counters().difference(), 0);
                 }
