@@ -204,11 +204,10 @@ struct RuleFilter {
 impl RuleFilter {
     /// Applies `deny_publish` to a destination name that the listener has not seen.
     fn check_deny_rules(&self, envelope: &Envelope) -> Result<(), (Outcome, Reason)> {
-        let Some(session) = envelope
-            .session
-            .as_ref()
-            .filter(|_| !self.deny_rules.is_empty())
-        else {
+        if self.deny_rules.is_empty() {
+            return Ok(());
+        }
+        let Some(session) = &envelope.session else {
             return Ok(());
         };
         let is_origin = |source: &AnyEnd| source.instance == session.listener;

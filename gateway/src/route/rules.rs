@@ -268,7 +268,9 @@ impl RouteRules {
         let mut changes = evaluated.transpose()?;
         loop_check?;
         let skipped = changes.as_ref().and_then(|changes| changes.deletion_needs);
-        if let Some(needs) = deletion_needs.max(skipped).filter(|_| self.writes_path) {
+        if self.writes_path
+            && let Some(needs) = deletion_needs.max(skipped)
+        {
             envelope.set_deletion_needs(needs);
         }
         let has_topic = changes

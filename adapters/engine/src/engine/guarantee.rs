@@ -93,7 +93,7 @@ impl DeliveryPlan {
         }
     }
 
-    /// Returns whether a message that nobody waits for may be dropped when there is no room for it.
+    /// Returns whether a full route may drop a message that needs no acknowledgement.
     pub(crate) const fn may_shed(self, mode: SourceMode) -> bool {
         match mode {
             SourceMode::Redelivers => false,

@@ -534,7 +534,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             close_reason.kind,
             DisconnectKind::Shutdown | DisconnectKind::Requested
         );
-        // Nobody sends the rest again, so a slow line must still deliver it.
+        // After a planned close, unsent data is not resent, so a reset would lose it.
         if !is_planned || self.session.outbox.on_wire() > 0 {
             progress.give_up();
         } else {

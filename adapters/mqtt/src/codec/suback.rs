@@ -62,9 +62,10 @@ pub(super) fn decode_codes(
         .iter()
         .map(|&code| match context.version {
             Version::V5 => decode_reason(code, packet, &reader, context),
-            Version::V311 => ReasonCode::from_code(code)
-                .filter(|_| matches!(code, 0..=2 | 0x80))
-                .ok_or(Violation::AckCode { packet, code }),
+            Version::V311 if matches!(code, 0..=2 | 0x80) => {
+                ReasonCode::from_code(code).ok_or(Violation::AckCode { packet, code })
+            }
+            Version::V311 => Err(Violation::AckCode { packet, code }),
         })
         .collect()
 }

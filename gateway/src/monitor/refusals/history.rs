@@ -94,7 +94,7 @@ impl CauseHistory {
     }
 }
 
-/// A time in which the listener has kept refusing, and has served nobody.
+/// A period in which the listener has refused clients and served none.
 #[derive(Debug)]
 struct Streak {
     first: Instant,

@@ -411,9 +411,12 @@ async fn decompress(response: &mut Response, limit: usize) -> Result<(), Box<Fai
     };
     let coding = Coding::of(&response.head.headers);
     let coding = coding.map_err(|error| unusable(Refusal::Unsupported, &error))?;
-    let Some(coding) = coding.filter(|_| !response.body.is_empty()) else {
+    let Some(coding) = coding else {
         return Ok(());
     };
+    if response.body.is_empty() {
+        return Ok(());
+    }
     let mut next = Some(Decoder::new(
         coding,
         std::mem::take(&mut response.body).into(),
