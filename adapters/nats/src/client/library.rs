@@ -196,8 +196,12 @@ fn options(
     if is_tls_first {
         options = options.tls_first();
     }
-    // The library also starts TLS if the server requires it.
-    if addr.tls || is_tls_first {
+    // The library also starts TLS if the server requires it. Its own configuration would use the
+    // process's default provider, which is ambiguous in a program that also links `ring`.
+    if !addr.tls && !is_tls_first && addr.websocket.is_none() {
+        options = options.tls_optional();
+    }
+    if addr.tls || addr.websocket.is_none() {
         let alpn: &[u8] = if addr.websocket.is_some() {
             b"http/1.1"
         } else {

@@ -4,7 +4,7 @@
 //! `ca_file`, or if webpki validates its chain and name. In every case, the handshake's signature
 //! proves that the broker has the private key.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -45,7 +45,8 @@ pub(crate) struct BrokerVerifier {
     pins: Vec<Pin>,
     /// The certificates of `ca_file`.
     listed: Vec<CertificateDer<'static>>,
-    roots: RootCertStore,
+    /// The system's roots are loaded on first use, because a connection may never start TLS.
+    roots: OnceLock<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -55,16 +56,18 @@ impl BrokerVerifier {
         let mut verifier = Self {
             pins: pins.collect::<Result<_, _>>()?,
             listed: Vec::new(),
-            roots: RootCertStore::empty(),
+            roots: OnceLock::new(),
             algorithms: provider().signature_verification_algorithms,
         };
-        match &config.ca_file {
-            _ if !verifier.pins.is_empty() => {}
-            Some(path) => verifier.listed = read_certificates(path)?,
-            None => verifier.roots = system_roots(),
-        }
-        for certificate in &verifier.listed {
-            verifier.roots.add(certificate.clone())?;
+        if let Some(path) = &config.ca_file
+            && verifier.pins.is_empty()
+        {
+            verifier.listed = read_certificates(path)?;
+            let mut roots = RootCertStore::empty();
+            for certificate in &verifier.listed {
+                roots.add(certificate.clone())?;
+            }
+            verifier.roots = roots.into();
         }
         Ok(verifier)
     }
@@ -92,7 +95,8 @@ impl BrokerVerifier {
     ) -> Result<(), rustls::Error> {
         let parsed = ParsedCertificate::try_from(certificate)?;
         let all = self.algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, all)?;
+        let roots = self.roots.get_or_init(system_roots);
+        verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
         verify_server_name(&parsed, name)
     }
 }
