@@ -16,18 +16,29 @@ pub(super) struct Arguments {
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
+    // The gateway at a URL may run with another file.
+    let load_local = || {
+        let is_local = arguments.admin.url.is_none();
+        is_local.then(|| load(&config_input(global.running_config_file())))
+    };
     match client.try_json(Method::Post(""), "/api/v1/reload")? {
         Ok(result) => {
-            // The gateway at a URL may run with another file.
-            if arguments.admin.url.is_none()
-                && let Ok((config, mut report)) = load(&config_input(global.running_config_file()))
-            {
+            if let Some(Ok((config, mut report))) = load_local() {
                 check_series(&config, &mut report);
                 terminal::report(&report);
             }
             Ok(terminal::out(describe(&result)))
         }
         Err(problem) => {
+            // A syntax error can hide the admin socket or the token, and is then the real problem.
+            if matches!(problem["code"].as_str(), Some("forbidden" | "unauthorized"))
+                && let Some(Err(report)) = load_local()
+                && report.iter().any(|diagnostic| diagnostic.code == "E002")
+            {
+                terminal::report(&report);
+                terminal::note("nothing was reloaded; correct the configuration and try again");
+                return Err(Exit::InvalidConfig);
+            }
             let code = report_problem(&problem);
             Err(if problem["code"] == "rejected" {
                 Exit::InvalidConfig

@@ -142,6 +142,14 @@ async fn reload_prints_the_changes_or_the_errors() {
 }
 
 #[tokio::test]
+async fn reload_prints_a_syntax_error_that_hides_the_socket_and_the_token() {
+    let gateway = Operator::start("").await;
+    let text = format!("[admin]\nbind = '{}'\n[[route]\n", gateway.admin);
+    std::fs::write(gateway.builder.path("gateway.toml"), text).unwrap();
+    gateway.assert_output("reload", 3, "gateway.toml:3:");
+}
+
+#[tokio::test]
 async fn reload_prints_the_warnings_of_the_new_configuration() {
     let gateway = Operator::start("").await;
     gateway.configure(&format!("{ROUTE}idempotent = true"));
