@@ -54,9 +54,6 @@ pub struct AmqpOptions {
     /// Accepts links without an address, whose messages each name one in `to`. Otherwise such a
     /// link can only carry replies.
     pub anonymous_relay: bool,
-    /// Reveals to clients whether an address is denied or does not exist.
-    #[serde(skip)]
-    pub reveal_auth_errors: bool,
     /// The container ID, which is `gateway.name`.
     #[serde(skip)]
     pub container_id: Option<String>,

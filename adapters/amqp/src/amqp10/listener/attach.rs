@@ -264,7 +264,7 @@ fn authorize_sender(
     }
     let found = shared.find_incoming(address).map(|(_, incoming)| incoming);
     let is_allowed = identity.permissions.allows(address, attach.role);
-    let incoming = check_access(shared, address, is_allowed, found)?;
+    let incoming = check_access(address, is_allowed, found)?;
     let mut target = Target::node(Some(address));
     if is_durable
         && let Target::Node {
@@ -323,7 +323,7 @@ fn authorize_receiver(
     let found =
         candidates.find(|outgoing| strip_slash(&outgoing.config.address) == strip_slash(address));
     let is_allowed = found.is_some_and(|outgoing| may_receive(&identity.permissions, outgoing));
-    let outgoing = check_access(shared, address, is_allowed, found)?;
+    let outgoing = check_access(address, is_allowed, found)?;
     let mode = distribution_mode(source, outgoing).map_err(AttachRejection::unsupported)?;
     // A queue-like address sends each message to the next free receiver, so it has no
     // filters.
@@ -389,23 +389,14 @@ fn distribution_mode(
 }
 
 /// Returns `found` if the address exists and the client may use it. An unknown address and a denied
-/// one give the same error, unless `reveal_auth_errors` is set.
+/// one give the same error.
 fn check_access<'a, T>(
-    shared: &ListenerShared,
     address: &str,
     is_allowed: bool,
     found: Option<&'a T>,
 ) -> Result<&'a T, AttachRejection> {
-    if address.len() > MAX_ADDRESS {
-        return Err(AttachRejection::no_address());
-    }
     match found {
-        Some(found) if is_allowed => Ok(found),
-        Some(_) if shared.config.options.amqp.reveal_auth_errors => Err(AttachRejection::new(
-            RefusedCause::NotAuthorized,
-            Condition::UnauthorizedAccess,
-            "access to this address is denied",
-        )),
+        Some(found) if is_allowed && address.len() <= MAX_ADDRESS => Ok(found),
         _ => Err(AttachRejection::no_address()),
     }
 }

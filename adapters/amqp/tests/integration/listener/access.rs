@@ -42,32 +42,28 @@ async fn wrong_password_and_unknown_user_fail_alike() {
     harness.stop().await;
 }
 
-/// The errors differ only with `reveal_auth_errors`.
 #[tokio::test]
 async fn denied_and_unknown_addresses_get_the_same_error() {
-    for reveal in [false, true] {
-        let route_table = MemoryRouteTable::new();
-        route_table.add_ingress("open", Outcome::Receipt);
-        route_table.add_ingress("secret", Outcome::Receipt);
-        let mut config = config(&[("open", Pattern::Push), ("secret", Pattern::Push)]);
-        config.listener.options.amqp.reveal_auth_errors = reveal;
-        config.acl = vec![rule("principals = ['anonymous']\npublish = ['/open']")];
-        let harness = Harness::start(route_table, config).await;
-        let mut client = Client::connect(harness.addr).await;
-        let unknown = client.sender(0, "nowhere").await.unwrap_err();
-        let denied = client.sender(1, "secret").await.unwrap_err();
-        assert_eq!(&*unknown, "amqp:not-found");
-        assert_eq!(unknown != denied, reveal);
-        let coordinator = Attach {
-            source: Some(Source::default()),
-            target: Some(Target::Coordinator),
-            ..Attach::new("tx", 2, Role::Sender)
-        };
-        let rejected = client.attach(coordinator).await.unwrap_err();
-        assert_eq!(&*rejected, "amqp:not-implemented");
-        client.sender(3, "open").await.unwrap();
-        harness.stop().await;
-    }
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("open", Outcome::Receipt);
+    route_table.add_ingress("secret", Outcome::Receipt);
+    let mut config = config(&[("open", Pattern::Push), ("secret", Pattern::Push)]);
+    config.acl = vec![rule("principals = ['anonymous']\npublish = ['/open']")];
+    let harness = Harness::start(route_table, config).await;
+    let mut client = Client::connect(harness.addr).await;
+    let unknown = client.sender(0, "nowhere").await.unwrap_err();
+    let denied = client.sender(1, "secret").await.unwrap_err();
+    assert_eq!(&*unknown, "amqp:not-found");
+    assert_eq!(denied, unknown);
+    let coordinator = Attach {
+        source: Some(Source::default()),
+        target: Some(Target::Coordinator),
+        ..Attach::new("tx", 2, Role::Sender)
+    };
+    let rejected = client.attach(coordinator).await.unwrap_err();
+    assert_eq!(&*rejected, "amqp:not-implemented");
+    client.sender(3, "open").await.unwrap();
+    harness.stop().await;
 }
 
 #[tokio::test]
