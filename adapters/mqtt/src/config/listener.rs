@@ -74,15 +74,8 @@ pub struct ListenerMqtt {
     pub max_inflight_out: Option<Count<1, 65_534>>,
     /// The failures that a disconnected client's session survives.
     pub durable_sessions: DurableSessions,
-    /// The handling of wills at shutdown, for sessions that survive it.
-    #[serde(skip)]
-    pub will_on_shutdown: WillOnShutdown,
     /// Which member of a shared subscription gets a message.
     pub share_strategy: ShareStrategy,
-    /// When a shared subscription passes a member's unacknowledged QoS 1 messages to the other
-    /// members.
-    #[serde(skip)]
-    pub reassign: Reassign,
     /// Gives each client its own response topics under `$reply/`.
     pub response_information: bool,
     /// Maximum number of topic aliases in each direction.
@@ -182,14 +175,6 @@ choice! {
         Process,
     }
 
-    /// The handling of wills at shutdown.
-    WillOnShutdown {
-        /// They are published if their clients do not reconnect after the next start.
-        Keep,
-        /// They are published immediately.
-        Publish,
-    }
-
     /// How a shared subscription chooses among the members that can take a message.
     ShareStrategy {
         /// The member with the fewest unacknowledged messages.
@@ -204,14 +189,6 @@ choice! {
         HashTopic,
         /// The same member for each publisher.
         HashClient,
-    }
-
-    /// When a shared subscription gives a member's unacknowledged QoS 1 messages to the others.
-    Reassign {
-        /// When the member's session ends.
-        OnSessionEnd,
-        /// When the member disconnects. This is sooner, but can cause duplicates.
-        OnDisconnect,
     }
 
     /// The handling of a keep-alive interval of 0.

@@ -14,15 +14,10 @@ use crate::broker::router::{PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::message::Message;
 use crate::broker::session::{ConnectionHandle, WillPublisher};
 use crate::codec::Publish;
-use crate::config::WillOnShutdown;
 use crate::metrics::{ListenerMetrics, Operation, PublishResult, RejectionCause};
 use crate::routes::listener::SessionIngress;
 
 impl WillPublisher for ListenerState {
-    fn publishes_on_shutdown(&self) -> bool {
-        self.current().mqtt().will_on_shutdown == WillOnShutdown::Publish
-    }
-
     fn metrics(&self) -> &Arc<ListenerMetrics> {
         &self.metrics
     }

@@ -277,7 +277,6 @@ impl ServerState {
                 );
                 let shares = ShareSettings {
                     strategy: listener.options.mqtt.share_strategy,
-                    reassign: listener.options.mqtt.reassign,
                     queue,
                     metrics: Arc::clone(metrics),
                     budget,

@@ -26,14 +26,13 @@ use crate::broker::session::{
     ContentRef, Journal, MemoryBudget, Session, SharedQueue, Subscription,
 };
 use crate::codec::TopicFilter;
-use crate::config::{QueueLimits, Reassign, ShareStrategy};
+use crate::config::{QueueLimits, ShareStrategy};
 use crate::metrics::ListenerMetrics;
 
 /// The settings common to all shared subscriptions of a listener group.
 #[derive(Debug, Clone)]
 pub(crate) struct ShareSettings {
     pub(crate) strategy: ShareStrategy,
-    pub(crate) reassign: Reassign,
     /// Limits of each group's queue.
     pub(crate) queue: QueueLimits,
     pub(crate) metrics: Arc<ListenerMetrics>,

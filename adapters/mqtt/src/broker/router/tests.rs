@@ -19,7 +19,6 @@ pub(super) fn share_settings(
 ) -> ShareSettings {
     ShareSettings {
         strategy,
-        reassign: crate::config::Reassign::default(),
         queue: QueueLimits::default(),
         metrics: Arc::clone(metrics),
         budget: crate::broker::session::MemoryBudget::new(1 << 30),

@@ -195,9 +195,6 @@ impl ConnectionHandle {
 pub(crate) trait WillPublisher: fmt::Debug + Send + Sync {
     fn publish_will(self: Arc<Self>, owner: &Arc<ConnectionHandle>, will: Publish);
 
-    /// Returns whether the wills of durable sessions are published at shutdown.
-    fn publishes_on_shutdown(&self) -> bool;
-
     /// Returns the metrics that count pending wills.
     fn metrics(&self) -> &Arc<ListenerMetrics>;
 }

@@ -88,9 +88,6 @@ pub(crate) trait SharedQueue: Debug + Send + Sync {
     /// Puts a member's unacknowledged copies back at the front of the queue, in order.
     fn requeue(&self, copies: Vec<MessageCopy>);
 
-    /// Returns whether an in-flight copy is reassigned when its member disconnects.
-    fn reassigns_on_disconnect(&self, copy: &MessageCopy) -> bool;
-
     /// Stops routes from waiting for the queue if no member is responsive.
     fn release_routes(&self);
 

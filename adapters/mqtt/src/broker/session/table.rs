@@ -550,20 +550,14 @@ impl SessionTable {
     pub(crate) fn end_all(&self) {
         for stripe in &self.stripes {
             let mut ended = Vec::new();
-            let mut wills = Vec::new();
             let _batch = self.journal().atomic_batch();
             let mut stripe = stripe.lock();
             let mut transient = Vec::new();
-            for (key, entry) in &mut *stripe {
-                let SessionState::Offline(offline) = &mut entry.state else {
-                    continue;
-                };
-                if !entry.session.persister().is_durable() {
-                    transient.push(key.clone());
-                } else if let Some((_, will)) =
-                    offline.will.take_if(|(_, will)| will.is_due_on_shutdown())
+            for (key, entry) in &*stripe {
+                if matches!(entry.state, SessionState::Offline(_))
+                    && !entry.session.persister().is_durable()
                 {
-                    wills.push((Arc::clone(&entry.session), will));
+                    transient.push(key.clone());
                 }
             }
             for key in &transient {
@@ -572,10 +566,6 @@ impl SessionTable {
             drop(stripe);
             for ended in ended {
                 ended.finish();
-            }
-            for (session, will) in wills {
-                session.persister().save_will(None);
-                will.publish();
             }
         }
     }

@@ -43,10 +43,6 @@ impl WillPublisher for WillRecorder {
         self.0.lock().push((at, topic));
     }
 
-    fn publishes_on_shutdown(&self) -> bool {
-        false
-    }
-
     fn metrics(&self) -> &Arc<ListenerMetrics> {
         &self.2
     }

@@ -96,12 +96,6 @@ impl PendingWill {
         }
     }
 
-    /// Returns whether the will is published at shutdown.
-    pub(super) fn is_due_on_shutdown(&self) -> bool {
-        let publisher = self.owner.will_publisher();
-        publisher.is_some_and(|publisher| publisher.publishes_on_shutdown())
-    }
-
     pub(super) fn publish(self) {
         if let Some(publisher) = self.owner.will_publisher() {
             publisher.publish_will(&self.owner, *self.will);

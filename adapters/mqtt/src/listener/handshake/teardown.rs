@@ -14,7 +14,6 @@ use super::super::shared_limits::PublishFinisher;
 use super::super::stream::Stream;
 use crate::broker::io::{WriteBuffer, close};
 use crate::broker::session::{ConnectionHandle, DisconnectRequest, SessionGuard};
-use crate::config::WillOnShutdown;
 use crate::listener::connection::{
     CloseReason, ConnectionDriver, ReleasedConnection, ServedConnection, UnackedPublishes,
 };
@@ -159,8 +158,7 @@ async fn clean_up(
     policy.keep_will_stored = stop.is_cancelled()
         && close_reason.cause == CloseCause::Shutdown
         && policy.expiry_secs > 0
-        && session.persister().is_durable()
-        && server.mqtt().will_on_shutdown == WillOnShutdown::Keep;
+        && session.persister().is_durable();
     let will = policy.take_immediate_will();
     let ReleasedConnection {
         stream,

@@ -7,7 +7,7 @@ use weida_engine::{AckOn, MemoryRouteTable, Outcome, Store};
 use weida_mqtt::broker::store::keys::Table;
 use weida_mqtt::broker::store::rows::{SessionRow, decode_row, encode_row};
 use weida_mqtt::codec::{Packet, PacketId, QoS, ReasonCode};
-use weida_mqtt::config::{Config, WillOnShutdown};
+use weida_mqtt::config::Config;
 use weida_testkit::wait_for;
 
 use crate::listener::common::{
@@ -284,35 +284,6 @@ async fn will_is_published_after_a_restart_unless_the_client_returns() {
         assert_eq!(reader.next_message().await.topic.as_str(), "will/gone");
         reader.ping().await;
     }
-}
-
-#[tokio::test]
-async fn will_on_shutdown_publish_sends_wills_at_shutdown() {
-    let disk = Disk::new();
-    let mut config = persistent_config();
-    config.listeners[0].options.mqtt.will_on_shutdown = WillOnShutdown::Publish;
-    let server = TestServer::with_disk(config.clone(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent_options("reader")).await;
-    reader.subscribe("will", QOS1).await;
-    let _online = Client::connect(
-        server.addr,
-        persistent_options("there").will("will", "1", None),
-    )
-    .await;
-    let offline = Client::connect(
-        server.addr,
-        persistent_options("gone").will("will", "2", Some(60)),
-    )
-    .await;
-    drop(offline);
-    server.wait_offline(1).await;
-    server.stop().await;
-    let server = TestServer::with_disk(config, &disk).await;
-    let mut reader = Client::connect(server.addr, persistent_options("reader")).await;
-    let mut received = [reader.next_message().await, reader.next_message().await];
-    received.sort_by(|a, b| a.payload.cmp(&b.payload));
-    assert_eq!(received[0].payload[..], b"1"[..]);
-    assert_eq!(received[1].payload[..], b"2"[..]);
 }
 
 #[tokio::test]

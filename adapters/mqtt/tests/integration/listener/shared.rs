@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weida_engine::{AckOn, MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Packet, Publish, QoS, ReasonCode};
-use weida_mqtt::config::{Reassign, SessionExpiry};
+use weida_mqtt::config::SessionExpiry;
 use weida_testkit::wait_for;
 
 use crate::listener::common::{Client, ConnectOptions, TestServer, config, egress, envelope};
@@ -208,35 +208,25 @@ async fn a_request_goes_to_one_of_shared_responders() {
 }
 
 #[tokio::test]
-async fn reassign_option_controls_when_messages_are_reassigned() {
-    for reassign in [Reassign::OnSessionEnd, Reassign::OnDisconnect] {
-        let mut config = config();
-        let listener = &mut config.listeners[0];
-        listener.options.mqtt.reassign = reassign;
-        listener.options.anonymous_sessions = true;
-        listener.options.session_expiry_max = Some(SessionExpiry::Never);
-        let server = TestServer::with_config(config).await;
-        let persistent = || ConnectOptions::v5("a").not_clean().expiry(60);
-        let mut a = Client::connect(server.addr, persistent()).await;
-        a.subscribe(SHARED_FILTER, QoS::AtLeastOnce).await;
-        let mut producer = server.client("boss").await;
-        producer.publish_acked("work/x", b"1").await;
-        a.next_message().await;
-        let mut b = worker(&server, "b", 9).await;
-        drop(a);
-        server.wait_offline(1).await;
-        if reassign == Reassign::OnDisconnect {
-            let received = b.next_message().await;
-            assert_eq!((&received.payload[..], received.dup), (&b"1"[..], false));
-            b.acknowledge(&received).await;
-        }
-        let mut a = Client::connect(server.addr, persistent()).await;
-        if reassign == Reassign::OnSessionEnd {
-            let received = a.next_message().await;
-            assert_eq!((&received.payload[..], received.dup), (&b"1"[..], true));
-            a.acknowledge(&received).await;
-        }
-        a.assert_silent_for(QUIET_PERIOD).await;
-        b.assert_silent_for(QUIET_PERIOD).await;
-    }
+async fn unacknowledged_message_stays_with_an_offline_member() {
+    let mut config = config();
+    let listener = &mut config.listeners[0];
+    listener.options.anonymous_sessions = true;
+    listener.options.session_expiry_max = Some(SessionExpiry::Never);
+    let server = TestServer::with_config(config).await;
+    let persistent = || ConnectOptions::v5("a").not_clean().expiry(60);
+    let mut a = Client::connect(server.addr, persistent()).await;
+    a.subscribe(SHARED_FILTER, QoS::AtLeastOnce).await;
+    let mut producer = server.client("boss").await;
+    producer.publish_acked("work/x", b"1").await;
+    a.next_message().await;
+    let mut b = worker(&server, "b", 9).await;
+    drop(a);
+    server.wait_offline(1).await;
+    let mut a = Client::connect(server.addr, persistent()).await;
+    let received = a.next_message().await;
+    assert_eq!((&received.payload[..], received.dup), (&b"1"[..], true));
+    a.acknowledge(&received).await;
+    a.assert_silent_for(QUIET_PERIOD).await;
+    b.assert_silent_for(QUIET_PERIOD).await;
 }

@@ -16,7 +16,7 @@ use crate::broker::session::{
 };
 use crate::broker::settlement::{DeliveryTicket, FanOutTracker, QueueOutcome, Recipient};
 use crate::codec::{QoS, TopicFilter};
-use crate::config::{Reassign, ShareStrategy};
+use crate::config::ShareStrategy;
 use crate::metrics::ListenerMetrics;
 
 /// Maximum number of members that the least-in-flight strategy compares per message.
@@ -32,7 +32,6 @@ pub(crate) struct ShareGroup {
     /// The filter without its `$share/{name}/` prefix.
     pattern: Box<[u8]>,
     strategy: ShareStrategy,
-    reassign: Reassign,
     hasher: RandomState,
     metrics: Arc<ListenerMetrics>,
     /// Key of the group's rows in the store.
@@ -79,7 +78,6 @@ impl ShareGroup {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
             pattern: filter.pattern().into(),
             strategy: settings.strategy,
-            reassign: settings.reassign,
             hasher: RandomState::new(),
             metrics: Arc::clone(&settings.metrics),
             state: Mutex::new(ShareState {
@@ -409,10 +407,6 @@ impl SharedQueue for ShareGroup {
         self.drain_queue(&mut state);
         drop(state);
         self.release_routes();
-    }
-
-    fn reassigns_on_disconnect(&self, copy: &MessageCopy) -> bool {
-        self.reassign == Reassign::OnDisconnect && copy.qos == QoS::AtLeastOnce
     }
 
     fn release_routes(&self) {

@@ -130,7 +130,7 @@ impl OutboundQueue {
 
     /// Takes back the in-flight and unsent copies of a closed connection.
     ///
-    /// Returns the copies from shared subscriptions that should be reassigned to other members.
+    /// Returns the unsent copies from shared subscriptions, which other members should get.
     #[must_use = "the copies must be returned to their groups"]
     pub(crate) fn on_disconnect(
         &mut self,
@@ -145,16 +145,7 @@ impl OutboundQueue {
         self.resume_publishers();
         self.is_loading = false;
         self.metrics.sessions_offline.add(1);
-        let mut shared = Vec::new();
-        for in_flight in unfinished {
-            let group = in_flight.copy.share.as_ref();
-            if group.is_some_and(|group| group.reassigns_on_disconnect(&in_flight.copy)) {
-                self.release_usage(&in_flight.copy);
-                shared.push(in_flight.copy);
-            } else {
-                self.unfinished.push_back(in_flight);
-            }
-        }
+        self.unfinished.extend(unfinished);
         for mut copy in unsent.into_iter().rev() {
             match copy.qos {
                 QoS::AtMostOnce if self.limits.qos0_offline => {
@@ -177,7 +168,7 @@ impl OutboundQueue {
             self.qos0_bytes = 0;
         }
         while self.qos0_bytes > self.limits.write_buffer_bytes && self.drop_oldest_qos0() {}
-        shared.append(&mut self.take_shared());
+        let shared = self.take_shared();
         self.spill_if_offline();
         self.update_gauges();
         shared
