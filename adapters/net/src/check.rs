@@ -264,7 +264,7 @@ pub fn key_pair(
             help: "set `key_file` to the key that the certificate was issued for"),
         Err(error) => report!(out, unavailable "E025" at key_location,
             "cannot use the key in {key}: {error}";
-            help: "use an ECDSA (P-256 or P-384), Ed25519 or RSA key in PKCS#8 format"),
+            help: "use an ECDSA (P-256, P-384 or P-521), Ed25519 or RSA key in PKCS#8 format"),
     }
 }
 

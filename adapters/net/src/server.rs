@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
-use rustls::crypto::ring;
+use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{Acceptor, ClientHello, ResolvesServerCertUsingSni, WebPkiClientVerifier};
 use rustls::{CertificateError, HandshakeKind, RootCertStore, ServerConfig};
@@ -97,7 +97,7 @@ impl ActiveTls {
             .with_client_cert_verifier(Arc::clone(&verifier))
             .with_cert_resolver(read_identity(&config.cert_file, &config.key_file)?);
         server.alpn_protocols = alpn;
-        server.ticketer = ring::Ticketer::new()?;
+        server.ticketer = Ticketer::new()?;
         Ok(Self {
             config: Arc::new(server),
             verifier,

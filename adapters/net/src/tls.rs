@@ -1,9 +1,8 @@
 //! Builds rustls configurations from PEM files.
 //!
-//! Every configuration offers TLS 1.2 and 1.3 with the `ring` provider. The process-wide default
+//! Every configuration offers TLS 1.2 and 1.3 with the `aws-lc-rs` provider. The process-wide default
 //! provider is neither used nor set.
 
-mod ecdsa;
 pub(crate) mod verifier;
 
 use std::io;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use rustls::client::WantsClientCert;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::server::VerifierBuilderError;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ConfigBuilder, InconsistentKeys, RootCertStore};
@@ -197,12 +196,8 @@ pub(crate) fn parse_pem<T: PemObject>(
     }
 }
 
-#[expect(deprecated, reason = "ring is the only provider of this workspace")]
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(CryptoProvider {
-        signature_verification_algorithms: *ecdsa::ALGORITHMS,
-        ..ring::default_provider()
-    })
+    Arc::new(aws_lc_rs::default_provider())
 }
 
 /// Returns when the first certificate of a PEM file expires, or `None` if the file is unusable.
@@ -222,4 +217,34 @@ pub fn certificate_start(path: &Path) -> Option<SystemTime> {
 pub fn authority_expiry(path: &Path) -> Option<SystemTime> {
     let authorities = read_certificates(path).ok()?;
     authorities.iter().filter_map(|der| not_after(der)).max()
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::client::WebPkiServerVerifier;
+    use rustls::client::danger::ServerCertVerifier as _;
+    use rustls_pki_types::UnixTime;
+
+    use super::*;
+
+    /// Each file is from OpenSSL, and has a certificate for `localhost` and then its CA.
+    #[test]
+    fn certificates_are_accepted_only_with_their_signature() {
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/ecdsa");
+        for name in "p256-sha512 p384-sha512 p521-sha256 p521-sha384 p521-sha512".split(' ') {
+            let chain = read_certificates(&folder.join(format!("{name}.pem"))).unwrap();
+            let mut roots = RootCertStore::empty();
+            roots.add(chain[1].clone()).unwrap();
+            let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
+            let verifier = verifier.build().unwrap();
+            let host = "localhost".try_into().unwrap();
+            let verify = |der: &[u8]| {
+                verifier.verify_server_cert(&der.into(), &[], &host, &[], UnixTime::now())
+            };
+            verify(&chain[0]).expect(name);
+            let mut forged = chain[0].to_vec();
+            *forged.last_mut().unwrap() ^= 1;
+            verify(&forged).expect_err(name);
+        }
+    }
 }

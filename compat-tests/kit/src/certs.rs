@@ -12,9 +12,8 @@ use rcgen::{
 
 /// Returns the cryptography for a test's own TLS client or server.
 #[must_use]
-#[expect(deprecated, reason = "ring is the only provider of this workspace")]
 pub fn crypto_provider() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    rustls::crypto::aws_lc_rs::default_provider()
 }
 
 /// A self-signed certificate authority.

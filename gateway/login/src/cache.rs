@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use parking_lot::Mutex;
-use ring::digest::{Context, SHA256};
 use tokio::time::Instant;
 
 /// A salted digest of a login, so that the cache holds no password.

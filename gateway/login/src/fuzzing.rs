@@ -1,8 +1,8 @@
 //! The body of the fuzz target `credentials`.
 
+use aws_lc_rs::hmac;
 use data_encoding::BASE64URL_NOPAD;
 use http::StatusCode;
-use ring::hmac;
 use weida_engine::config::Secret;
 
 use crate::jwt::{self, Issuer};

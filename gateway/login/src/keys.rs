@@ -1,8 +1,8 @@
 //! The keys of an issuer, from PEM or a JSON Web Key Set (RFC 7517).
 
+use aws_lc_rs::digest::{SHA256, digest};
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Header};
-use ring::digest::{SHA256, digest};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer, alg_id};
 use serde::Deserialize;

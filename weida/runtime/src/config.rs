@@ -155,7 +155,7 @@ pub struct DialOptions {
     pub keep_alive: Duration,
     /// Replaces [`Limits::idle_timeout`].
     pub idle_timeout: Duration,
-    /// How often the first packet is sent.
+    /// How often the first packets are sent.
     pub handshake: Handshake,
 }
 

@@ -269,7 +269,7 @@ impl Identity {
         let chain = self.load_chain()?;
         let fingerprint = leaf_fingerprint(&chain[0])?;
         let key = SecretKey(self.load_key()?);
-        let signer = rustls::crypto::ring::sign::any_supported_type(&key.0).map_err(|_| {
+        let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key.0).map_err(|_| {
             Error::Tls("unsupported private key type; use Ed25519, P-256, P-384 or RSA".into())
         })?;
         let certified = CertifiedKey::new(chain, signer);

@@ -15,7 +15,7 @@ use self::congestion::CubicWestwoodFactory;
 use crate::reset::ResetKey;
 
 /// quinn repeats a packet after three round trips, and assumes this one until the peer answers.
-const SINGLE_PACKET_RTT: Duration = Duration::from_secs(5);
+const PROBE_RTT: Duration = Duration::from_secs(5);
 
 /// How a connection attempt treats a peer that does not answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub enum Handshake {
     Repeated,
     /// Sends no further packet for 15 seconds. This is for a caller that probes a dead line with
     /// attempts of its own.
-    SinglePacket,
+    Once,
 }
 
 /// Builds the transport configuration of a dialed connection.
@@ -34,8 +34,8 @@ pub(crate) fn client(
     handshake: Handshake,
 ) -> Arc<TransportConfig> {
     let mut config = transport(limits);
-    if handshake == Handshake::SinglePacket {
-        config.initial_rtt(SINGLE_PACKET_RTT);
+    if handshake == Handshake::Once {
+        config.initial_rtt(PROBE_RTT);
     }
     config.keep_alive_interval(Some(limits.keep_alive));
     config.ack_frequency_config(prompt_receipts.then(ack_every_packet));

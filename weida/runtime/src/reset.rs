@@ -9,10 +9,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use aws_lc_rs::hmac;
 use parking_lot::Mutex;
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{ConnectionId, ConnectionIdGenerator};
-use ring::hmac;
 
 /// The HMAC-SHA-256 key for the reset tokens of one identity at one address.
 ///
@@ -47,9 +47,10 @@ impl ResetKey {
     }
 }
 
+// quinn's own implementation is for the key type of `ring` if any crate enables that feature.
 impl HmacKey for ResetKey {
     fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
-        HmacKey::sign(&self.key, data, signature_out);
+        signature_out.copy_from_slice(hmac::sign(&self.key, data).as_ref());
         if self.suppression.applies_to(data) {
             // A random token matches no connection, so the client ignores the packet.
             signature_out.fill_with(rand::random);
@@ -57,11 +58,11 @@ impl HmacKey for ResetKey {
     }
 
     fn signature_len(&self) -> usize {
-        HmacKey::signature_len(&self.key)
+        self.key.algorithm().digest_algorithm().output_len()
     }
 
     fn verify(&self, data: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
-        HmacKey::verify(&self.key, data, signature)
+        hmac::verify(&self.key, data, signature).map_err(|_| CryptoError)
     }
 }
 

@@ -1,9 +1,9 @@
 //! TLS configuration for clients and bindings, and extraction of the [`PeerIdentity`] from a
 //! handshake.
 //!
-//! Every connection performs a full TLS 1.3 handshake with the ring provider. The process-wide
-//! default provider is neither used nor installed. Session resumption and 0-RTT are disabled, so
-//! every certificate is verified against the current trust. See
+//! Every connection performs a full TLS 1.3 handshake with the `aws-lc-rs` provider. The
+//! process-wide default provider is neither used nor installed. Session resumption and 0-RTT are
+//! disabled, so every certificate is verified against the current trust. See
 //! `docs/internals/wire-protocol.md#quic-and-tls`.
 
 use std::fmt;
@@ -432,11 +432,10 @@ fn alert(code: quinn::TransportErrorCode) -> Option<u64> {
         .filter(|alert| *alert < 0x100)
 }
 
-/// Returns the ring crypto provider without installing it as the process default.
-#[expect(deprecated, reason = "ring is the only provider of this workspace")]
+/// Returns the `aws-lc-rs` crypto provider without installing it as the process default.
 pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
-    static RING: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    RING.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider()))
+    static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
+    PROVIDER.get_or_init(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
 }
 
 fn invalid_config(error: impl fmt::Display) -> Error {

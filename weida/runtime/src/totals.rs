@@ -111,7 +111,8 @@ fn is_dialed(link: &Link) -> bool {
 pub struct BindingStats {
     /// Connections whose handshake succeeded.
     pub accepted: u64,
-    /// Attempts refused because of the connection, handshake or per-peer limit.
+    /// Attempts refused because of the connection, handshake or per-peer limit. An attempt can
+    /// count twice if its first two packets arrive apart.
     pub refused_at_limit: u64,
     /// Attempts whose handshake failed, for example because the client was not trusted.
     pub handshakes_failed: u64,

@@ -37,11 +37,11 @@ use super::remote::{Linked, Remote, RemoteShared, RemoteState};
 use super::stream::LinkStream;
 use crate::runtime::{RuntimeContext, link_timeout};
 
-/// The time after the first attempt, which repeats its packet after 1 s and 3 s.
+/// The time after the first attempt, which repeats its packets after 1 s and 3 s.
 const FIRST_ATTEMPT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Each further attempt sends one packet. After five minutes, the time between them begins to grow
-/// from the first value to the second.
+/// Each further attempt sends two packets. After five minutes, the time between them begins to
+/// grow from the first value to the second.
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_ATTEMPT_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -53,7 +53,7 @@ const TCP_DELAY: Duration = Duration::from_millis(3500);
 /// TCP gives up before UDP, so that the status has both reasons.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The longest time between attempts to return to UDP, each of which costs about 6 kB.
+/// The longest time between attempts to return to UDP, each of which costs about 7 kB.
 const MAX_UDP_INTERVAL: Duration = Duration::from_mins(30);
 
 /// A connection is silent if its packets have no answer for this long and three round trips.
@@ -447,7 +447,7 @@ impl Dialer {
                     }
                 },
                 () = sleep_until(next_at) => {
-                    attempts.push(self.attempt(timers, Handshake::SinglePacket));
+                    attempts.push(self.attempt(timers, Handshake::Once));
                     let interval = (since.elapsed() / 100).min(MAX_ATTEMPT_INTERVAL);
                     next_at = Instant::now() + interval.max(MIN_ATTEMPT_INTERVAL);
                 }

@@ -72,13 +72,7 @@ const UNREACHABLE: &[(&str, &[&str])] = &[
     ),
     (
         "weida-amqp",
-        &[
-            "quinn",
-            "weida",
-            "weida-protocol",
-            "weida-mqtt",
-            "aws-lc-sys",
-        ],
+        &["quinn", "weida", "weida-protocol", "weida-mqtt"],
     ),
     // With the `bridge` feature. Another test checks the library without it.
     ("weida-zmq", &["weida", "weida-protocol", "quinn", "rustls"]),
@@ -87,13 +81,7 @@ const UNREACHABLE: &[(&str, &[&str])] = &[
     ("weida-broker", &["weida-engine", "tower"]),
     (
         "weida-gateway",
-        &[
-            "weida-runtime",
-            "aws-lc-sys",
-            "openssl-sys",
-            "rumqttd",
-            "zeromq",
-        ],
+        &["weida-runtime", "openssl-sys", "rumqttd", "zeromq"],
     ),
 ];
 
@@ -226,6 +214,8 @@ fn installed_programs_have_no_test_features() {
     for folder in ["gateway", "weida/runtime"] {
         let tree = tree(folder, &["--format", "{p} {f}"]);
         assert!(tree.contains("rt-multi-thread"), "{tree}");
+        // Only the published crate, a peer in the tests, uses a second TLS provider.
+        assert!(!tree.contains("\nring "), "{folder} is built with ring");
         for line in tree.lines().filter(|line| line.contains("test-util")) {
             // `tryhard`, a dependency of async-nats, always enables this feature of tokio.
             let is_forced = line.starts_with("tokio ") && tree.contains("\ntryhard ");
@@ -285,7 +275,7 @@ fn major_libraries_are_shipped_in_one_version() {
         "quinn",
         "quinn-proto",
         "tokio",
-        "ring",
+        "aws-lc-rs",
         "tower",
         "axum",
         "bytes",

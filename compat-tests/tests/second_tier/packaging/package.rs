@@ -114,7 +114,7 @@ fn sbom_lists_the_runtime_dependencies() {
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
     let parts = list["components"].as_array().unwrap();
     let find = |name: &str| parts.iter().find(|component| component["name"] == name);
-    for included in ["weida", "weida-mqtt", "quinn", "rustls", "ring"] {
+    for included in ["weida", "weida-mqtt", "quinn", "rustls", "aws-lc-rs"] {
         assert!(find(included).is_some(), "{included}");
     }
     for excluded in ["weida-testkit", "rumqttd", "proptest", "serde_derive", "cc"] {

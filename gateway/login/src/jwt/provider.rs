@@ -1,17 +1,17 @@
-//! The signature algorithms of `jsonwebtoken`, implemented with ring as the gateway's TLS is.
+//! The signature algorithms of `jsonwebtoken`, implemented with `aws-lc-rs`.
 
+use aws_lc_rs::hmac;
+use aws_lc_rs::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::signature::{Error, Verifier};
 use jsonwebtoken::{Algorithm, DecodingKey, DecodingKeyKind};
-use ring::hmac;
-use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 
 static PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
     verifier_factory: |algorithm, key| {
         if algorithm.family() == key.family() {
-            Ok(Box::new(RingVerifier(*algorithm, key.clone())))
+            Ok(Box::new(KeyVerifier(*algorithm, key.clone())))
         } else {
             // Otherwise a public key could be used as an HMAC secret (RFC 8725 §2.1).
             Err(ErrorKind::InvalidAlgorithm.into())
@@ -25,15 +25,15 @@ pub(super) fn install() {
     let _: Result<(), _> = PROVIDER.install_default();
 }
 
-struct RingVerifier(Algorithm, DecodingKey);
+struct KeyVerifier(Algorithm, DecodingKey);
 
-impl JwtVerifier for RingVerifier {
+impl JwtVerifier for KeyVerifier {
     fn algorithm(&self) -> Algorithm {
         self.0
     }
 }
 
-impl Verifier<Vec<u8>> for RingVerifier {
+impl Verifier<Vec<u8>> for KeyVerifier {
     fn verify(&self, message: &[u8], tag: &Vec<u8>) -> Result<(), Error> {
         let bytes = self.1.try_get_as_bytes().unwrap_or_default();
         let mac = |algorithm| hmac::verify(&hmac::Key::new(algorithm, bytes), message, tag);

@@ -4,8 +4,8 @@
 use std::fmt;
 use std::num::NonZeroU32;
 
+use aws_lc_rs::{digest, pbkdf2};
 use data_encoding::{BASE64, BASE64_NOPAD};
-use ring::{digest, pbkdf2};
 use subtle::ConstantTimeEq as _;
 
 /// The most iterations of a hash, so that one line of a file cannot make a login take minutes.

@@ -309,8 +309,8 @@ const fn is_unsupported(error: &rustls::Error) -> bool {
 /// Returns an error whose text reaches both sides of the handshake.
 fn unsupported_signature(presented: Fingerprint) -> rustls::Error {
     rustls::Error::General(format!(
-        "the CA signs with an algorithm that weida does not support, such as ECDSA with SHA-512 \
-         or P-521; use another CA, or trust the key {presented}"
+        "the CA signs with an algorithm that weida does not support, such as SHA-1 or \
+         Ed448; use another CA, or trust the key {presented}"
     ))
 }
 
@@ -356,7 +356,7 @@ mod tests {
     /// The file has a certificate for `localhost`, and then its CA.
     #[test]
     fn unsupported_signature_is_explained_with_the_key_to_pin() {
-        let chain = CertificateDer::pem_slice_iter(include_bytes!("p521-sha512.pem"));
+        let chain = CertificateDer::pem_slice_iter(include_bytes!("ed448.pem"));
         let chain = Vec::from_iter(chain.flatten());
         let mut roots = RootCertStore::empty();
         roots.add(chain[1].clone()).unwrap();
@@ -374,7 +374,7 @@ mod tests {
             verifier.verify_server_cert(&chain[0], &[], &host, &[], UnixTime::now())
         };
         let text = verify(&verifier).unwrap_err().to_string();
-        assert!(text.contains("P-521") && text.len() <= super::super::MAX_PEER_TEXT_BYTES);
+        assert!(text.contains("Ed448") && text.len() <= super::super::MAX_PEER_TEXT_BYTES);
         let pin = text.rsplit(' ').next().unwrap();
         verifier.pins.push(pin.parse().unwrap());
         verify(&verifier).unwrap();

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 
 use argon2::password_hash::phc::{Ident, Output, ParamsString, PasswordHash, Salt};
-use ring::{hmac, pbkdf2};
+use aws_lc_rs::{hmac, pbkdf2};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq as _;
 

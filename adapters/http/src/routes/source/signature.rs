@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use aws_lc_rs::hmac;
 use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
 use http::HeaderMap;
 use parking_lot::Mutex;
-use ring::hmac;
 use tokio::time::Instant;
 
 use crate::config::listener::SignatureConfig;

@@ -1,8 +1,8 @@
 //! SCRAM-SHA-256 authentication and re-authentication. [MQTT5 4.12]
 
+use aws_lc_rs::{digest, hmac, pbkdf2};
 use bytes::Bytes;
 use data_encoding::BASE64;
-use ring::{digest, hmac, pbkdf2};
 use weida_mqtt::codec::{
     Auth, AuthProperties, Connack, Packet, PacketId, ReasonCode, Utf8Bytes, Version,
 };

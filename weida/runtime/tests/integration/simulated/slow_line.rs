@@ -256,8 +256,9 @@ async fn line_with_a_short_queue_is_not_flooded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempt_can_probe_a_dead_line_with_one_packet() {
-    for (handshake, packets) in [(Handshake::Repeated, 7), (Handshake::SinglePacket, 1)] {
+async fn attempt_can_probe_a_dead_line_without_repeating() {
+    // The post-quantum key share makes the ClientHello two packets long.
+    for (handshake, packets) in [(Handshake::Repeated, 8), (Handshake::Once, 2)] {
         let fixture = Fixture::start(1).await;
         let (runtime, ip) = fixture.client();
         fixture.partition(ip);
