@@ -116,11 +116,14 @@ impl BindingInner {
     /// must wait for the handshake.
     async fn handshake(
         &self,
-        connecting: Connecting,
+        mut connecting: Connecting,
     ) -> Result<(quinn::Connection, Option<PendingHello>), ConnectionError> {
         if self.client_verifier.is_some() {
             return Ok((connecting.await?, None));
         }
+        // A ClientHello with a post-quantum key share spans two packets, and no stream can be opened
+        // until both have arrived.
+        connecting.handshake_data().await?;
         // `into_0rtt` always succeeds on the server side.
         let (quic, complete) = match connecting.into_0rtt() {
             Ok(early) => early,

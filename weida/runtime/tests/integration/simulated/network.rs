@@ -42,9 +42,9 @@ async fn simulation_is_deterministic_per_seed() {
     assert_ne!(first, time_requests(8).await);
 }
 
-/// Returns the time to connect over a link with 50 ms latency, with or without client
+/// Returns the time to connect over `link` with 50 ms latency, with or without client
 /// authentication.
-async fn time_connect(requires_client_key: bool) -> Duration {
+async fn time_connect(link: SimLink, requires_client_key: bool) -> Duration {
     let fixture = Fixture::start(1).await;
     let tls = ServerTls::new(fixture.identity.clone());
     let tls = if requires_client_key {
@@ -58,7 +58,7 @@ async fn time_connect(requires_client_key: bool) -> Duration {
     let url = format!("weida://{key}@{}/x", bound.local_addr());
     fixture
         .net
-        .set_link(SimLink::default().with_latency(Duration::from_millis(50)));
+        .set_link(link.with_latency(Duration::from_millis(50)));
     let (runtime, _) = fixture.client();
     let client_tls =
         ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());
@@ -72,13 +72,13 @@ async fn time_connect(requires_client_key: bool) -> Duration {
 #[tokio::test(start_paused = true)]
 async fn connect_takes_one_round_trip_or_two_with_client_auth() {
     let rounding = Duration::from_millis(10);
-    let anonymous = time_connect(false).await;
+    let anonymous = time_connect(SimLink::default(), false).await;
     assert!(anonymous >= Duration::from_millis(100), "{anonymous:?}");
     assert!(
         anonymous <= Duration::from_millis(100) + rounding,
         "{anonymous:?}"
     );
-    let authenticated = time_connect(true).await;
+    let authenticated = time_connect(SimLink::default(), true).await;
     assert!(
         authenticated >= Duration::from_millis(200),
         "{authenticated:?}"
@@ -87,6 +87,14 @@ async fn connect_takes_one_round_trip_or_two_with_client_auth() {
         authenticated <= Duration::from_millis(200) + rounding,
         "{authenticated:?}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn connect_takes_one_round_trip_if_the_packets_of_the_client_hello_arrive_apart() {
+    // Each packet takes 5 ms to send.
+    let link = SimLink::default().with_bytes_per_second(240_000);
+    let time = time_connect(link, false).await;
+    assert!(time < Duration::from_millis(200), "{time:?}");
 }
 
 #[tokio::test(start_paused = true)]
