@@ -264,7 +264,7 @@ pub fn key_pair(
             help: "set `key_file` to the key that the certificate was issued for"),
         Err(error) => report!(out, unavailable "E025" at key_location,
             "cannot use the key in {key}: {error}";
-            help: "use an ECDSA (P-256, P-384 or P-521), Ed25519 or RSA key in PKCS#8 format"),
+            help: "use an ECDSA (P-256, P-384 or P-521), Ed25519 or RSA (2048 to 8192 bits) key"),
     }
 }
 
@@ -278,7 +278,7 @@ fn pem<T: PemObject>(
 ) -> Option<Vec<T>> {
     let bytes = files::read_if_available(path, &location, out)?;
     let report = |error: &crate::TlsError| {
-        let help = format!("use a PEM file that has the line `-----BEGIN {label}-----`");
+        let help = format!("use a complete, unencrypted PEM file with `-----BEGIN {label}-----`");
         out.unavailable("E025", location, error.to_string(), help);
     };
     parse_pem(&bytes, path, expected).inspect_err(report).ok()

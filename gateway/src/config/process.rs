@@ -129,10 +129,11 @@ pub(super) struct IdentityTable {
     /// each outgoing connection must include the peer's fingerprint. A `[[peer]]` may always
     /// connect.
     trust: Vec<String>,
-    /// A PEM file with the private key. It is created if it does not exist. The default is
-    /// `identity.key` in `data_dir`.
+    /// A PEM file with the private key, and with its certificate unless `cert_file` is set. It is
+    /// created if it does not exist. The default is `identity.key` in `data_dir`.
     key_file: Option<FilePath>,
-    /// A PEM file with a certificate chain for that key. The default is a self-signed certificate.
+    /// A PEM file with a certificate chain for that key. The default is the certificate in
+    /// `key_file`.
     cert_file: Option<FilePath>,
 }
 
