@@ -25,7 +25,16 @@ impl NatsClient {
             "allow_rollup_hdrs": true, "allow_direct": true, "discard": "new",
             "allow_msg_ttl": true, "subject_delete_marker_ttl": 2_000_000_000,
         });
-        let created = self.api_request("STREAM.CREATE.KV_cfg", config).await;
+        // The server removes the old folders in the background, which can fail the next creation.
+        let mut created = json!(null);
+        for _ in 0..3 {
+            created = self
+                .api_request("STREAM.CREATE.KV_cfg", config.clone())
+                .await;
+            if created["error"]["err_code"] != 10049 {
+                break;
+            }
+        }
         assert!(created.get("error").is_none(), "{created}");
     }
 
