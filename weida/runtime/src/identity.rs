@@ -270,7 +270,9 @@ impl Identity {
         let fingerprint = leaf_fingerprint(&chain[0])?;
         let key = SecretKey(self.load_key()?);
         let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key.0).map_err(|_| {
-            Error::Tls("unsupported private key type; use Ed25519, P-256, P-384 or RSA".into())
+            let text = "unsupported private key; use ECDSA (a named curve: P-256, P-384 or P-521), \
+                        Ed25519 or RSA (2048 to 8192 bits)";
+            Error::Tls(text.into())
         })?;
         let certified = CertifiedKey::new(chain, signer);
         certified
