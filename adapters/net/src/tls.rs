@@ -1,7 +1,7 @@
 //! Builds rustls configurations from PEM files.
 //!
-//! Every configuration offers TLS 1.2 and 1.3 with the `aws-lc-rs` provider. The process-wide default
-//! provider is neither used nor set.
+//! Every configuration offers TLS 1.2 and 1.3 with the `aws-lc-rs` provider. The process-wide
+//! default provider is neither used nor set.
 
 pub(crate) mod verifier;
 

@@ -47,7 +47,8 @@ impl ResetKey {
     }
 }
 
-// quinn's own implementation is for the key type of `ring` if any crate enables that feature.
+// quinn implements this trait for the key of `aws-lc-rs` only if no crate enables its feature
+// `ring`, and the published crate does.
 impl HmacKey for ResetKey {
     fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
         signature_out.copy_from_slice(hmac::sign(&self.key, data).as_ref());

@@ -79,7 +79,8 @@ async fn port_counts_as_closed_only_after_its_gateway_has_responded() {
     assert!(!probe.is_closed("127.0.0.1:1"));
 }
 
-/// Returns the first packet that a client without the cluster's key sends.
+/// Returns the first packet that a client without the cluster's key sends. It has only a part of
+/// the ClientHello, so the handshake never finishes.
 async fn initial_packet(runtime: &Runtime) -> Vec<u8> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let url = format!("weida://{}/", socket.local_addr().unwrap());

@@ -121,8 +121,8 @@ impl BindingInner {
         if self.client_verifier.is_some() {
             return Ok((connecting.await?, None));
         }
-        // A ClientHello with a post-quantum key share spans two packets, and no stream can be opened
-        // until both have arrived.
+        // A ClientHello with a post-quantum key share spans two packets, and no stream can be
+        // opened until both have arrived.
         connecting.handshake_data().await?;
         // `into_0rtt` always succeeds on the server side.
         let (quic, complete) = match connecting.into_0rtt() {
