@@ -16,6 +16,9 @@ const MIRROR: [Route; 1] = [Route {
 const BACK: &str = "[[route]]\nname = 'back'\nfrom = { broker = 'far', bucket = 'cfg' }\n\
                     to = { broker = 'near', bucket = 'cfg' }\n";
 
+/// The JetStream error for a stream whose store could not be created.
+const CREATE_FAILED: u64 = 10049;
+
 impl NatsClient {
     /// Creates the bucket `cfg`, after deleting any earlier one.
     async fn recreate_bucket(&self) {
@@ -26,15 +29,12 @@ impl NatsClient {
             "allow_msg_ttl": true, "subject_delete_marker_ttl": 2_000_000_000,
         });
         // The server removes the old folders in the background, which can fail the next creation.
-        let mut created = json!(null);
-        for _ in 0..3 {
-            created = self
-                .api_request("STREAM.CREATE.KV_cfg", config.clone())
-                .await;
-            if created["error"]["err_code"] != 10049 {
-                break;
-            }
-        }
+        let create = || async {
+            let response = self.api_request("STREAM.CREATE.KV_cfg", config.clone());
+            Some(response.await).filter(|response| response["error"]["err_code"] != CREATE_FAILED)
+        };
+        let created = eventually_some(create, TIMEOUT).await;
+        let created = created.expect("the server never created the bucket's store");
         assert!(created.get("error").is_none(), "{created}");
     }
 
