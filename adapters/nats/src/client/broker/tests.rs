@@ -83,6 +83,20 @@ async fn serve(
     Ok(())
 }
 
+fn broker(keys: &str) -> Broker {
+    let section = testing::section(&format!("connect_timeout = '60s'\n{keys}"));
+    let out = &mut Diagnostics::default();
+    let mut reader = section.reader();
+    let common = reader.read(out).unwrap();
+    let options = reader.read(out).unwrap();
+    Broker::new(&"n".into(), &common, &options).unwrap()
+}
+
+fn metrics() -> Arc<BrokerMetrics> {
+    let metrics = BrokerMetrics::new(&MetricsScope::default(), BrokerStatus::default());
+    Arc::new(metrics)
+}
+
 /// Connects to `localhost`, and then to the server at 127.0.0.1 that it announces, whose
 /// certificate is for `name`.
 async fn log_in_at_announced_server<C: Connect>(
@@ -94,18 +108,12 @@ async fn log_in_at_announced_server<C: Connect>(
     let ca_file = ca.write_to(folder.path()).unwrap();
     let announced = Server::start(&ca, name, None, is_tls_first).await;
     let configured = Server::start(&ca, "localhost", Some(announced.port), is_tls_first).await;
-    let section = testing::section(&format!(
-        "url = 'tls://localhost:{}'\ntoken = 'secret'\nconnect_timeout = '60s'\n\
+    let broker = broker(&format!(
+        "url = 'tls://localhost:{}'\ntoken = 'secret'\n\
          tls.ca_file = {ca_file:?}\nnats.tls_first = {is_tls_first}",
         configured.port
     ));
-    let out = &mut Diagnostics::default();
-    let mut reader = section.reader();
-    let common = reader.read(out).unwrap();
-    let options = reader.read(out).unwrap();
-    let broker = Broker::new(&"n".into(), &common, &options).unwrap();
-    let metrics = BrokerMetrics::new(&MetricsScope::default(), BrokerStatus::default());
-    let metrics = Arc::new(metrics);
+    let metrics = metrics();
 
     let first = Box::pin(broker.connect::<C>(&broker.urls[0], &metrics)).await;
     assert_eq!(first.err().map(|error| error.to_string()), None);
@@ -133,4 +141,22 @@ async fn server_announced_outside_tls_needs_a_certificate_for_the_configured_nam
         ];
         assert_eq!(results, [expected; 2], "{name}, tls_first: {is_tls_first}");
     }
+}
+
+/// Connects with a `nats://` URL to a server that requires TLS, and whose CA is unknown.
+async fn log_in_with_plain_url<C: Connect>() -> Result<(), DisconnectKind> {
+    let server = Server::start(&TestCa::new().unwrap(), "localhost", None, false).await;
+    let broker = broker(&format!("url = 'nats://localhost:{}'", server.port));
+    let metrics = metrics();
+    let connection = Box::pin(broker.connect::<C>(&broker.urls[0], &metrics)).await;
+    connection.map(drop).map_err(|error| error.kind)
+}
+
+#[tokio::test]
+async fn server_that_requires_tls_on_a_plain_url_is_verified() {
+    let results = [
+        log_in_with_plain_url::<Connection>().await,
+        log_in_with_plain_url::<LibraryConnection>().await,
+    ];
+    assert_eq!(results, [Err(DisconnectKind::Tls); 2]);
 }
