@@ -16,6 +16,7 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
+//! | `allocator` | Returns free memory to the kernel |
 //! | [`config`] | Loads and checks the configuration |
 //! | [`telemetry`] | Logs, traces and the audit log |
 //! | [`storage`] | Spools and dead letters, and the log that holds them |
@@ -41,6 +42,7 @@
 //!    the source acknowledge it.
 
 pub mod admin;
+mod allocator;
 pub mod cli;
 #[cfg(feature = "cluster")]
 pub mod cluster;

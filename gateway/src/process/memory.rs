@@ -6,18 +6,20 @@
 //! | 1 | `memory_high` | `memory_high` | new sessions are rejected; route buffers are halved |
 //! | 2 | `memory_max` | `memory_high` | routes hold one message at a time; listeners read only what they do not have to buffer |
 
-use std::hint::black_box;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::Pressure;
 use weida_engine::adapter::pressure::PressureLevel;
 
+use crate::allocator::{release_free_memory, release_on_parked_workers};
 use crate::config::MemoryLimits;
 use crate::monitor::GatewayState;
 use crate::telemetry::process_metrics::anonymous_bytes;
@@ -31,48 +33,47 @@ const BYTES_PER_MILLI: u64 = 1_250_000;
 const RESERVE_DIVISOR: u64 = 16;
 /// The memory that always counts as free, so that a login that holds little loses no messages.
 const MIN_FREE_BYTES: u64 = 1 << 20;
-/// The kept bytes that stop counting as free for each byte by which the process grows.
-const GROWTH_WEIGHT: u64 = 4;
-/// A size that no address space has room for.
-const IMPOSSIBLE_BYTES: usize = usize::MAX / 4;
+/// The shortest and the longest time between two releases on the workers.
+const MIN_RELEASE_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_RELEASE_INTERVAL: Duration = Duration::from_secs(64);
+/// The time between two releases on the workers while memory is low.
+const URGENT_RELEASE_INTERVAL: Duration = Duration::from_millis(100);
+/// A change of the resident size that suggests the start or the end of a burst.
+const BURST_BYTES: u64 = 1 << 20;
 
-/// Makes the allocator return its free pages to the kernel.
-///
-/// mimalloc keeps them for a second, or indefinitely if the gateway is idle. With large messages,
-/// a second of free pages can fill a small container. `mi_collect` needs `unsafe`, but mimalloc
-/// does the same before it lets an allocation fail.
-fn release_free_memory() {
-    let mut block = Vec::<u8>::new();
-    let _: Result<(), _> = block.try_reserve_exact(IMPOSSIBLE_BYTES);
-    black_box(block);
-}
-
-/// An estimate of the memory that clients have freed and the allocator has kept.
-///
-/// The allocator returns only whole pages, and an idle thread keeps its own. The rest is resident,
-/// but the next client can use it.
-#[derive(Debug, Default)]
-struct KeptMemory {
-    /// The lowest resident size since nothing was kept.
+/// The times at which the workers release their pages: soon after the resident size has changed, and
+/// then ever more rarely, so that an idle or steadily busy gateway is hardly disturbed.
+#[derive(Debug)]
+struct ReleaseSchedule {
+    released_at: Instant,
+    /// The resident size at that time.
     resident: u64,
-    /// The bytes of clients that this size has room for.
-    capacity: u64,
+    interval: Duration,
 }
 
-impl KeptMemory {
-    /// Returns the kept bytes, given the resident bytes and those that clients hold.
-    fn update(&mut self, resident: u64, held: u64) -> u64 {
-        let returned = self.resident.saturating_sub(resident);
-        self.resident -= returned;
-        self.capacity = self.capacity.saturating_sub(returned);
-        // Growth shows that the allocator cannot use what it has kept.
-        let growth = resident - self.resident;
-        let kept = self.capacity.saturating_sub(held + GROWTH_WEIGHT * growth);
-        if kept == 0 {
-            self.resident = resident;
-            self.capacity = held.min(resident);
+impl ReleaseSchedule {
+    const fn new(now: Instant) -> Self {
+        Self {
+            released_at: now,
+            resident: 0,
+            interval: MIN_RELEASE_INTERVAL,
         }
-        kept
+    }
+
+    /// Returns whether a release is due, and records it if so.
+    fn take_due(&mut self, resident: u64, level: PressureLevel, now: Instant) -> bool {
+        if level > PressureLevel::None {
+            self.interval = URGENT_RELEASE_INTERVAL;
+        } else if resident.abs_diff(self.resident) >= BURST_BYTES {
+            self.interval = self.interval.min(MIN_RELEASE_INTERVAL);
+        }
+        if now < self.released_at + self.interval {
+            return false;
+        }
+        self.released_at = now;
+        self.resident = resident;
+        self.interval = (self.interval * 2).min(MAX_RELEASE_INTERVAL);
+        true
     }
 }
 
@@ -125,7 +126,8 @@ fn sample(
     stopped: &Receiver<()>,
 ) {
     let mut until_next = Duration::ZERO;
-    let mut kept = KeptMemory::default();
+    let runtime = Handle::current();
+    let mut releases = ReleaseSchedule::new(Instant::now());
     let accounts = state.bans().security().accounts();
     let set_route_pressure = |level| {
         for route in state.routes().iter() {
@@ -134,19 +136,12 @@ fn sample(
     };
     while stopped.recv_timeout(until_next) == Err(RecvTimeoutError::Timeout) {
         release_free_memory();
-        let Some(resident) = anonymous_bytes() else {
+        let Some(used) = anonymous_bytes() else {
             until_next = MAX_INTERVAL;
             continue;
         };
         let limits = **limits.load();
-        until_next = sample_interval(resident, limits);
-        let kept = kept.update(resident, accounts.unshared_memory() as u64);
-        // The kernel counts kept memory too.
-        let used = if resident < limits.max {
-            resident.saturating_sub(kept)
-        } else {
-            resident
-        };
+        until_next = sample_interval(used, limits);
         accounts.set_free_memory(free_bytes(used, limits));
         let before = pressure.level();
         let level = next_level(before, used, limits);
@@ -157,6 +152,9 @@ fn sample(
         // Set again at every check, because a reload may have added routes.
         if level.max(before) > PressureLevel::None {
             set_route_pressure(level);
+        }
+        if releases.take_due(used, level, Instant::now()) {
+            release_on_parked_workers(&runtime);
         }
     }
     // Lift the pressure, so that buffered messages can be delivered during the drain.
@@ -182,39 +180,23 @@ fn log_level(level: PressureLevel, used: u64, limits: MemoryLimits) {
 mod tests {
     use super::*;
 
-    #[global_allocator]
-    static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-    #[cfg(target_os = "linux")]
     #[test]
-    fn free_memory_is_released_at_once() {
-        if !weida_testkit::in_own_process() {
-            return;
-        }
-        let messages = black_box(vec![vec![1_u8; 1 << 20]; 64]);
-        let full = anonymous_bytes().unwrap();
-        drop(messages);
-        release_free_memory();
-        let released = full.saturating_sub(anonymous_bytes().unwrap());
-        assert!(released > 60 << 20, "{released}");
-    }
-
-    #[test]
-    fn memory_that_clients_have_freed_is_free_until_it_is_returned_or_used() {
-        let mut kept = KeptMemory::default();
-        for (resident, held, expected) in [
-            (30, 0, 0),
-            (130, 100, 0),
-            (130, 10, 90),
-            (110, 10, 70),
-            (111, 10, 66),
-            (110, 50, 30),
-            (120, 50, 0),
-            (60, 0, 0),
-            (150, 0, 0),
-        ] {
-            assert_eq!(kept.update(resident, held), expected, "{resident} {held}");
-        }
+    fn releases_follow_a_change_and_then_become_rare() {
+        let mut now = Instant::now();
+        let mut schedule = ReleaseSchedule::new(now);
+        // Returns the seconds at which a release is due.
+        let mut run = |seconds: u64, mib: u64, level| {
+            let due = (1..=seconds).filter(|_| {
+                now += Duration::from_secs(1);
+                schedule.take_due(mib << 20, level, now)
+            });
+            Vec::from_iter(due)
+        };
+        let steady = run(200, 10, PressureLevel::None);
+        assert_eq!(steady, [1, 3, 7, 15, 31, 63, 127, 191]);
+        assert_eq!(run(10, 70, PressureLevel::None), [1, 3, 7]);
+        assert_eq!(run(10, 40, PressureLevel::None), [1, 3, 7]);
+        assert_eq!(run(3, 40, PressureLevel::High), [1, 2, 3]);
     }
 
     #[test]

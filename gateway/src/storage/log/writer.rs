@@ -19,6 +19,7 @@ use weida_engine::store::{Batch, StoreSpace, Write};
 use weida_store::Writer;
 
 use super::{Settings, StoreMetrics, SyncMode, free_bytes};
+use crate::allocator::release_free_memory;
 use crate::storage::shares::{Growth, excess, headroom, open_room, party_of, row_sizes};
 
 /// Maximum number of operations in one commit.
@@ -138,13 +139,16 @@ impl WriterThread {
     pub(super) fn run(mut self, queue: &Receiver<Request>) {
         let mut tick_at = Instant::now() + TICK_INTERVAL;
         let mut maintain_at = tick_at;
+        let mut committed_at = None;
         loop {
             let wake_at = tick_at.min(maintain_at);
             match queue.recv_timeout(wake_at.saturating_duration_since(Instant::now())) {
                 Ok(first) => {
                     let group = collect_group(first, &self.config, queue);
                     self.commit(group);
-                    maintain_at = maintain_at.min(Instant::now() + MAINTENANCE_INTERVAL);
+                    let now = Instant::now();
+                    committed_at = Some(now);
+                    maintain_at = maintain_at.min(now + MAINTENANCE_INTERVAL);
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => break,
@@ -154,6 +158,13 @@ impl WriterThread {
                 tick_at = now + TICK_INTERVAL;
                 if self.check_files(true).is_ok() {
                     self.tick(now);
+                }
+                // Once after each burst of writes.
+                if committed_at
+                    .take_if(|at| now >= *at + TICK_INTERVAL)
+                    .is_some()
+                {
+                    release_free_memory();
                 }
             }
             if now >= maintain_at {
