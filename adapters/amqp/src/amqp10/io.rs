@@ -1,10 +1,13 @@
-//! A read buffer that adapts its size to the traffic. It stays small for a quiet peer, because
-//! received messages keep their whole buffer alive.
+//! A read buffer that adapts its size to the traffic, and holds no memory while the peer is silent.
+//! It stays small for a quiet peer, because received messages keep their whole buffer alive.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
+use std::task::Poll;
 
 use bytes::BytesMut;
-use tokio::io::{AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 const MIN_READ_BYTES: usize = 2 << 10;
 const MAX_READ_BYTES: usize = 64 << 10;
@@ -15,8 +18,6 @@ pub(crate) struct ReadBuffer {
     pub(crate) bytes: BytesMut,
     /// The capacity to reserve for the next read.
     read_size: usize,
-    /// The spare capacity before the last read.
-    spare: usize,
 }
 
 impl ReadBuffer {
@@ -24,22 +25,32 @@ impl ReadBuffer {
         Self {
             bytes: BytesMut::new(),
             read_size: MIN_READ_BYTES,
-            spare: 0,
         }
     }
 
-    /// Reserves capacity. Call this before each read.
-    pub(crate) fn reserve(&mut self) {
-        if self.bytes.is_empty() && self.bytes.capacity() > 4 * self.read_size {
-            self.bytes = BytesMut::new();
-        }
-        self.bytes.reserve(self.read_size);
-        self.spare = self.bytes.capacity() - self.bytes.len();
+    /// Reads once. `Ok(0)` is the end of the stream.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub(crate) async fn fill<R: AsyncRead + Unpin>(&mut self, read: &mut R) -> io::Result<usize> {
+        poll_fn(|cx| {
+            self.bytes.reserve(self.read_size);
+            let spare = self.bytes.capacity() - self.bytes.len();
+            let result = pin!(read.read_buf(&mut self.bytes)).poll(cx);
+            match result {
+                Poll::Ready(Ok(count)) => self.adjust_size(count, spare),
+                Poll::Pending if self.bytes.is_empty() => self.bytes = BytesMut::new(),
+                Poll::Pending | Poll::Ready(Err(_)) => {}
+            }
+            result
+        })
+        .await
     }
 
-    /// Adjusts the next read size after a read of `count` bytes.
-    pub(crate) fn record_read(&mut self, count: usize) {
-        if count >= self.spare {
+    /// Adjusts the next read size after a read of `count` bytes into `spare` bytes.
+    fn adjust_size(&mut self, count: usize, spare: usize) {
+        if count >= spare {
             self.read_size = (self.read_size * 4).min(MAX_READ_BYTES);
         } else if count < self.read_size / 8 {
             self.read_size = (self.read_size / 2).max(MIN_READ_BYTES);
@@ -65,25 +76,24 @@ pub(crate) async fn write_or_flush<W: AsyncWrite + Unpin>(
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
-    /// An idle client's buffer shrinks, regardless of its earlier traffic.
-    #[test]
-    fn buffer_size_follows_traffic() {
+    #[tokio::test]
+    async fn buffer_follows_the_traffic_and_is_freed_while_the_peer_is_silent() {
         let mut input = ReadBuffer::new();
-        let mut read = |count: usize| {
-            input.reserve();
-            let count = count.min(input.spare);
-            input.bytes.resize(input.bytes.len() + count, 7);
-            input.record_read(count);
-            input.bytes.clear();
+        let mut read = async |bytes: &[u8]| {
+            for _ in 0..10 {
+                input.fill(&mut &bytes[..]).await.unwrap();
+                input.bytes.clear();
+            }
             input.read_size
         };
-        let largest = (0..10).map(|_| read(1 << 20)).max();
-        assert_eq!(largest, Some(MAX_READ_BYTES));
-        let smallest = (0..10).map(|_| read(1)).min();
-        assert_eq!(smallest, Some(MIN_READ_BYTES));
-        input.reserve();
-        assert!(input.spare <= 8 * MIN_READ_BYTES);
+        assert_eq!(read(&vec![7; 1 << 20]).await, MAX_READ_BYTES);
+        assert_eq!(read(&[7]).await, MIN_READ_BYTES);
+        let (mut silent, _peer) = tokio::io::duplex(1);
+        assert!(input.fill(&mut silent).now_or_never().is_none());
+        assert!(!input.bytes.try_reclaim(1));
     }
 }

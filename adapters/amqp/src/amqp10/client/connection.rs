@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
+use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use weida_engine::engine::RouteSettings;
@@ -381,7 +381,6 @@ impl BrokerConnection {
         let deadline = self.machine.next_deadline();
         let deadline = deadline.unwrap_or_else(|| Instant::now() + CLOSE_TIMEOUT);
         let can_write = pending_bytes > 0 || self.unflushed;
-        self.input.reserve();
         tokio::select! {
             biased;
             Ok(()) = self.reconnect.changed() => return Err(ClientError::Requested),
@@ -395,8 +394,8 @@ impl BrokerConnection {
                     Ok(0) | Err(_) => return Err(ClientError::Lost),
                 }
             }
-            read = self.read.read_buf(&mut self.input.bytes) => match read {
-                Ok(count @ 1..) => self.input.record_read(count),
+            read = self.input.fill(&mut self.read) => match read {
+                Ok(1..) => {}
                 Ok(0) => return Err(ClientError::Lost),
                 Err(error) => {
                     self.tls_error = Disconnect::if_tls_error(&error);

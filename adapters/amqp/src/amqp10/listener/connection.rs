@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -238,7 +238,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             self.is_reading = self.can_read(pending_bytes) && !self.awaits_upload;
             let may_send = pending_bytes < MAX_OUTPUT_BYTES && drain_deadline.is_none();
             let can_write = pending_bytes > 0 || unflushed;
-            self.input.reserve();
             self.registration.set_load(self.outgoing.load());
             if let Some(addresses) = self.outgoing.changed_addresses() {
                 self.registration.set_addresses(addresses);
@@ -292,12 +291,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                         self.outgoing.send(next, &mut self.connection, &self.shared);
                     }
                 }
-                read = self.read.read_buf(&mut self.input.bytes), if self.is_reading => {
+                read = self.input.fill(&mut self.read), if self.is_reading => {
                     match read {
-                        Ok(count @ 1..) => {
-                            self.input.record_read(count);
-                            self.registration.record_activity();
-                        }
+                        Ok(1..) => self.registration.record_activity(),
                         Ok(0) | Err(_) => break self.close_reason.unwrap_or(CloseReason::Lost),
                     }
                 }
