@@ -184,7 +184,8 @@ impl LinkStream {
                 Err(_) => self.outgoing = None,
             }
         }
-        self.output.clear();
+        // An idle link must not keep the memory of its largest block.
+        self.output = BytesMut::new();
         Poll::Ready(())
     }
 
@@ -206,12 +207,16 @@ impl LinkStream {
             if let Some(block) = self.decoder.decode(&mut self.input)? {
                 self.read += (before - self.input.len()) as u64;
                 self.block = block;
-            } else if let Ok(Some(chunk)) =
-                ready!(pin!(self.incoming.read_chunk(CHUNK_BYTES)).poll(cx))
-            {
-                self.input.extend_from_slice(&chunk);
-            } else {
-                return Poll::Ready(Err(StreamEnd::Lost));
+                continue;
+            }
+            // Even empty buffers keep the allocation of the last block.
+            self.block = Bytes::new();
+            if self.input.is_empty() {
+                self.input = BytesMut::new();
+            }
+            match ready!(pin!(self.incoming.read_chunk(CHUNK_BYTES)).poll(cx)) {
+                Ok(Some(chunk)) => self.input.extend_from_slice(&chunk),
+                Ok(None) | Err(_) => return Poll::Ready(Err(StreamEnd::Lost)),
             }
         }
         budget.made_progress();
