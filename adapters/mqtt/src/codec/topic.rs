@@ -2,6 +2,7 @@
 //!
 //! All operations iterate over the levels without recursion or allocation.
 
+use std::borrow::Borrow;
 use std::fmt;
 
 use bytes::Bytes;
@@ -388,6 +389,12 @@ pub struct InvalidFilter {
     /// The cause.
     #[source]
     pub error: FilterError,
+}
+
+impl Borrow<[u8]> for TopicName {
+    fn borrow(&self) -> &[u8] {
+        self.as_bytes()
+    }
 }
 
 impl fmt::Display for TopicName {

@@ -25,6 +25,9 @@ use crate::metrics::ListenerMetrics;
 const MAX_BATCH: usize = 100;
 /// Maximum number of topics that one walk examines, which bounds the time under the lock.
 const MAX_SCANNED: usize = 2000;
+/// Number of topics in a row that do not match, after which a walk seeks. A seek costs about as much
+/// as examining that many.
+const MISSES_PER_SEEK: usize = 8;
 /// Number of forwarded deletions that are remembered.
 const MAX_DELETIONS: usize = 4096;
 
@@ -312,7 +315,7 @@ impl RetainedMessages {
     }
 
     /// Passes the messages that match `filter` and their publishers to `consume`, in topic order
-    /// and starting at `cursor`.
+    /// and starting at `cursor`. It skips the branches that cannot match, as a walk of a tree would.
     ///
     /// `consume` returns `false` if it has no space. It runs under the lock, so a retained message
     /// is never queued behind a newer one on the same topic.
@@ -329,22 +332,38 @@ impl RetainedMessages {
             Some(topic) => Bound::Excluded(topic),
             None => Bound::Included(&cursor.prefix),
         };
-        let prefix = cursor.prefix.as_bytes();
         let mut consumed = 0;
+        let mut misses = 0;
         let mut last = None;
         let mut status = WalkStatus::End;
-        let topics = index
+        let mut topics = index
             .messages
             .range::<TopicName, _>((from, Bound::Unbounded));
-        for (scanned, (topic, entry)) in topics.enumerate() {
-            if !topic.as_bytes().starts_with(prefix) {
+        for scanned in 0.. {
+            let Some((topic, entry)) = topics.next() else {
+                break;
+            };
+            if !topic.as_bytes().starts_with(cursor.prefix.as_bytes()) {
                 break;
             }
             if scanned == MAX_SCANNED || consumed == MAX_BATCH {
                 status = WalkStatus::More;
                 break;
             }
-            if filter.matches(topic) && !index.withheld.contains(topic) && entry.is_live(now) {
+            if !filter.matches(topic) {
+                last = Some(topic);
+                misses += 1;
+                if misses >= MISSES_PER_SEEK
+                    && let Some(next) = next_candidate(filter.pattern(), topic.as_bytes())
+                {
+                    let from = Bound::Included(&next[..]);
+                    topics = index.messages.range::<[u8], _>((from, Bound::Unbounded));
+                    misses = 0;
+                }
+                continue;
+            }
+            misses = 0;
+            if !index.withheld.contains(topic) && entry.is_live(now) {
                 if !consume(&entry.message, entry.publisher.as_ref()) {
                     status = WalkStatus::Full;
                     break;
@@ -416,6 +435,31 @@ impl RetainedMessages {
         }
         Ok(replaces)
     }
+}
+
+/// Returns a key after `topic`, which does not match `pattern`, such that no topic between the two
+/// matches. Returns `None` if the very next topic may match.
+fn next_candidate(pattern: &[u8], topic: &[u8]) -> Option<Vec<u8>> {
+    // A leading wildcard does not match `$`, and `%` is the next character. [MQTT-4.7.2-1]
+    if topic.starts_with(b"$") && matches!(pattern.first(), Some(b'+' | b'#')) {
+        return Some(b"%".to_vec());
+    }
+    let mut wanted_levels = pattern.split(|&byte| byte == b'/');
+    let mut offset = 0;
+    for level in topic.split(|&byte| byte == b'/') {
+        let (parent, rest) = topic.split_at(offset);
+        match wanted_levels.next() {
+            Some(wanted) if wanted == b"+" || wanted == level => offset += level.len() + 1,
+            Some(wanted) if rest < wanted => return Some([parent, wanted].concat()),
+            // `a-b` sorts between `a` and `a/b`.
+            Some(wanted) if rest.iter().lt(wanted.iter().chain(b"/")) => {
+                return Some([parent, wanted, b"/"].concat());
+            }
+            // Nothing more below `parent` matches. `0` is the character after `/`.
+            Some(_) | None => return Some([parent.strip_suffix(b"/")?, b"0"].concat()),
+        }
+    }
+    None
 }
 
 impl Drop for RetainedMessages {

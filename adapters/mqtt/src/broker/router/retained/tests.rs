@@ -104,6 +104,62 @@ fn expired_message_frees_its_quota() {
     assert_eq!(metrics.retained_expired.get(), 1);
 }
 
+#[test]
+fn walk_skips_the_branches_that_cannot_match() {
+    let (retained, _) = retained_messages(usize::MAX, usize::MAX);
+    let now = Instant::now();
+    for root in ["$SYS", "north", "south"] {
+        for device in 0..2 * MAX_SCANNED {
+            let value = message(&format!("{root}/hall/1{device}/t"), b"1", None, now);
+            retained.set(&value, now).unwrap();
+        }
+    }
+    for (filter, expected) in [
+        ("+/hall/177/#", 2),
+        ("+/+/177/t", 2),
+        ("north/+/177/+", 1),
+        ("+/yard/#", 0),
+        ("+/+", 0),
+        ("north/hall/1", 0),
+        ("north/hall/1/#", 0),
+    ] {
+        let filter = TopicFilter::parse(filter).unwrap();
+        let mut found = 0;
+        let status = retained.walk(&filter, &mut Cursor::new(&filter), now, |_, _| {
+            found += 1;
+            true
+        });
+        assert_eq!((status, found), (WalkStatus::End, expected), "{filter}");
+    }
+}
+
+#[test]
+fn seek_moves_forward_and_passes_no_match() {
+    let paths = |levels: &[&str]| {
+        let mut paths = Vec::from_iter(levels.iter().map(|level| (*level).to_owned()));
+        for parent in 0..levels.len() * (1 + levels.len()) {
+            let parent = paths[parent].clone();
+            paths.extend(levels.iter().map(|level| format!("{parent}/{level}")));
+        }
+        paths
+    };
+    let topics = paths(&["", "a", "a-", "a0", "b", "$x"]);
+    let topics = BTreeSet::from_iter(topics.iter().flat_map(|text| TopicName::parse(text)));
+    let filters = paths(&["", "a", "a-", "$x", "+", "#"]);
+    for filter in filters.iter().flat_map(|text| TopicFilter::parse(text)) {
+        let mut next_match = None::<&TopicName>;
+        for topic in topics.iter().rev() {
+            if filter.matches(topic) {
+                next_match = Some(topic);
+            } else if let Some(key) = next_candidate(filter.pattern(), topic.as_bytes()) {
+                assert!(topic.as_bytes() < &key[..], "{filter} {topic}");
+                let is_safe = next_match.is_none_or(|next| &key[..] <= next.as_bytes());
+                assert!(is_safe, "{filter} {topic}");
+            }
+        }
+    }
+}
+
 fn topic() -> impl Strategy<Value = String> {
     let level = prop_oneof![Just(""), Just("a"), Just("b"), Just("a-"), Just("$x")];
     proptest::collection::vec(level, 1..4).prop_map(|levels| levels.join("/"))
