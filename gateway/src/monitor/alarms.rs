@@ -7,7 +7,7 @@ mod subscriptions;
 mod table;
 mod timers;
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
@@ -129,11 +129,24 @@ impl Alarms {
         self.counts.retain_sampled(now);
         self.delays.retain_due(&mut current, now);
         remove_implied(&mut current);
-        for alarm in &mut current {
-            self.slowest.name_in(alarm, state, now);
-            routes::limit_advice(alarm, &state.routes());
-        }
+        self.adapt_to_routes(&mut current, state, now);
         self.update(state, current);
+    }
+
+    /// Adapts the message and the remedy of each alarm that is about a route.
+    fn adapt_to_routes(&mut self, alarms: &mut [Alarm], state: &GatewayState, now: Instant) {
+        if alarms.is_empty() {
+            return;
+        }
+        let all = state.routes();
+        let by_name = all.iter().map(|route| (route.name().as_str(), route));
+        let by_name = HashMap::<_, _>::from_iter(by_name);
+        for alarm in alarms {
+            if let Some(route) = by_name.get(&*alarm.subject) {
+                self.slowest.name_in(alarm, route, state, now);
+                routes::limit_advice(alarm, route);
+            }
+        }
     }
 
     fn recent_incidents(&mut self, incidents: Vec<Incident>, now: Instant) -> Vec<Alarm> {
@@ -179,10 +192,12 @@ impl Alarms {
                 raised.until = Some(timestamp());
             }
         };
+        let was_active = by_identity(&self.active);
+        let is_active = by_identity(&current);
         let mut raised = Vec::new();
         for new in &current {
-            match self.active.iter().find(|old| same(old, new)) {
-                Some(old) if old.code == AlarmCode::CertificateEnds && old != new => {
+            match was_active.get(&(new.code, &*new.subject)) {
+                Some(&old) if old.code == AlarmCode::CertificateEnds && old != new => {
                     mark_cleared(old)
                 }
                 Some(_) => continue,
@@ -206,7 +221,7 @@ impl Alarms {
             });
         }
         for old in &self.active {
-            if !current.iter().any(|new| same(old, new)) {
+            if !is_active.contains_key(&(old.code, &*old.subject)) {
                 info!(
                     code = "ALM002",
                     alarm = old.code.as_str(),
@@ -225,6 +240,12 @@ impl Alarms {
         self.recent.truncate(MAX_RECENT);
         self.active = current;
     }
+}
+
+/// Returns the first alarm of each code and subject.
+fn by_identity(alarms: &[Alarm]) -> HashMap<(AlarmCode, &str), &Alarm> {
+    let last_first = alarms.iter().rev();
+    HashMap::from_iter(last_first.map(|alarm| ((alarm.code, &*alarm.subject), alarm)))
 }
 
 /// Formats a time for the admin API.

@@ -133,6 +133,7 @@ struct PointRing {
     at: Instant,
     /// Number of points ever added, including evicted ones.
     added: u64,
+    /// The points of the range from the first one with traffic.
     points: VecDeque<[f32; 5]>,
     drops: VecDeque<DropRecord>,
 }
@@ -180,14 +181,14 @@ impl PointRing {
         self.added += 1;
         if self.points.len() == self.range.points() {
             self.points.pop_front();
-            let oldest = self.added - self.range.points() as u64;
-            while self
-                .drops
-                .front()
-                .is_some_and(|record| record.point <= oldest)
-            {
-                self.drops.pop_front();
-            }
+        }
+        let oldest = self.added.saturating_sub(self.range.points() as u64);
+        while self
+            .drops
+            .front()
+            .is_some_and(|record| record.point <= oldest)
+        {
+            self.drops.pop_front();
         }
         self.points.push_back([
             rate.received as f32,
@@ -196,6 +197,10 @@ impl PointRing {
             rate.received_bytes as f32,
             rate.delivered_bytes as f32,
         ]);
+        // Leading zeros are implied, so that an idle route does not grow by 60 KiB in its first day.
+        while self.points.front() == Some(&[0.0; 5]) {
+            self.points.pop_front();
+        }
         let causes = counters.dropped.iter().zip(self.before.dropped.iter());
         for ((cause, count), (_, before)) in causes {
             if count > before {
@@ -213,8 +218,10 @@ impl PointRing {
 
     fn series(&self) -> TrafficSeries {
         // Three decimals are enough for a chart, and halve the size of the JSON.
+        let added = usize::try_from(self.added).unwrap_or(usize::MAX);
+        let implied = added.min(self.range.points()) - self.points.len();
         let column = |index: usize| {
-            let points = self.points.iter();
+            let points = std::iter::repeat_n(&[0.0; 5], implied).chain(&self.points);
             points
                 .map(|point| (point[index] * 1000.0).round() / 1000.0)
                 .collect()
@@ -297,5 +304,21 @@ mod tests {
             (history.dropped_within(1), history.dropped_within(2)),
             (0, 1)
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_route_stores_no_points_but_shows_them() {
+        let engine = Engine::new("up".into(), None);
+        let start = Instant::now();
+        let mut history = TrafficHistory::new(engine.counters(), start);
+        for second in 1..=4 {
+            if second == 3 {
+                assert!(history.fine.points.is_empty());
+                engine.discard(1, &Outcome::Dropped(DropCause::Loop));
+            }
+            history.sample(engine.counters(), start + SECOND * second);
+        }
+        let series = history.series(HistoryRange::FifteenMinutes);
+        assert_eq!(series.dropped, [0.0, 0.0, 1.0, 0.0]);
     }
 }

@@ -1,6 +1,6 @@
 //! Samples routes and brokers once a second, for rates, recent errors and alarms.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -134,10 +134,9 @@ impl Monitor {
     /// Takes one sample, and publishes an event for each change.
     pub(super) fn sample(&self, state: &GatewayState, now: Instant) {
         let all = state.routes();
+        let has_subscribers = state.events().has_subscribers();
         let mut rates = Vec::new();
         let mut routes = self.routes.lock();
-        // A reload may have removed routes.
-        routes.retain(|id, _| all.iter().any(|route| route.id() == id));
         for route in all.iter() {
             let counters = route.engine().counters();
             let (route_state, reason) = route.state(now);
@@ -175,11 +174,18 @@ impl Monitor {
             }
             if let Some(rate) = sample.history.sample(counters, now) {
                 sample.rate = rate;
-                rates.push((route.name().clone(), rate, sample.history.latest_drops()));
+                if has_subscribers {
+                    rates.push((route.name(), rate, sample.history.latest_drops()));
+                }
             }
         }
+        // A reload has removed routes.
+        if routes.len() > all.len() {
+            let ids = HashSet::<_>::from_iter(all.iter().map(|route| route.id()));
+            routes.retain(|id, _| ids.contains(id));
+        }
         drop(routes);
-        if state.events().has_subscribers() {
+        if has_subscribers {
             let entries = rates.iter().map(|(name, rate, drops)| {
                 json!({
                     "route": name.as_str(),
@@ -202,7 +208,8 @@ impl Monitor {
     fn sample_brokers(&self, state: &GatewayState) {
         let all = state.brokers();
         let mut known = self.brokers.lock();
-        known.retain(|name, _| all.iter().any(|broker| broker.name == *name));
+        let names = HashSet::<_>::from_iter(all.iter().map(|broker| &broker.name));
+        known.retain(|name, _| names.contains(name));
         for broker in all {
             let sample = known.entry(Arc::clone(&broker.name)).or_default();
             // A rejected login is retried slowly, but renewed credentials need not wait for that.

@@ -1,7 +1,6 @@
 //! The alarms that follow from the state and the counters of a route.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -33,13 +32,9 @@ pub(super) fn failure(route: &RouteHandle, now: Instant) -> Option<Alarm> {
 }
 
 /// Removes the advice that the route of an alarm cannot follow.
-pub(super) fn limit_advice(alarm: &mut Alarm, routes: &[Arc<RouteHandle>]) {
+pub(super) fn limit_advice(alarm: &mut Alarm, route: &RouteHandle) {
     // A listener can have the name of a route.
-    if alarm.code != AlarmCode::ClientsRefused
-        && let Some(route) = routes
-            .iter()
-            .find(|route| route.name().as_str() == alarm.subject)
-    {
+    if alarm.code != AlarmCode::ClientsRefused {
         alarm.remedy = advice::for_route(&alarm.remedy, route.config());
     }
 }
@@ -180,18 +175,20 @@ pub(super) struct SlowestClients {
 
 impl SlowestClients {
     /// Adds the client's name to the alarm of a route that waits for a subscriber.
-    pub(super) fn name_in(&mut self, alarm: &mut Alarm, state: &GatewayState, now: Instant) {
+    pub(super) fn name_in(
+        &mut self,
+        alarm: &mut Alarm,
+        route: &RouteHandle,
+        state: &GatewayState,
+        now: Instant,
+    ) {
         if ![READ_FASTER, SPEED_UP].contains(&&*alarm.remedy) {
             return;
         }
-        let routes = state.routes();
-        let route = routes
-            .iter()
-            .find(|route| route.name().as_str() == alarm.subject);
-        let to = route.map(|route| &route.config().to);
-        let Some(to) = to.filter(|to| to.adapter.role == RoleKind::Listener) else {
+        let to = &route.config().to;
+        if to.adapter.role != RoleKind::Listener {
             return;
-        };
+        }
         if self
             .looked_up_at
             .is_none_or(|at| now >= at + LOOKUP_INTERVAL)
