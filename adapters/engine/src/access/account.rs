@@ -3,12 +3,15 @@
 //! Memory has one rule: **a login is refused more only while it holds more than is free.** A thief
 //! therefore stops at half of what was free, and a login that holds less is served. Anonymous clients
 //! are one login. [`Priority`] has the claims that pass for longer, and a login that is refused can
-//! still finish the message that has its [`Turn`].
+//! still finish one message: an [`Upload`] if its size is known, and otherwise the one that has the
+//! login's [`Turn`].
 //!
 //! A limit with a fixed total would stop all logins when one has filled it. So a login may hold three
 //! quarters of what the others leave of it, or seven eighths of the store.
 //!
 //! Checking and adding are separate steps. Concurrent clients may exceed a share by one claim each.
+
+mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -20,6 +23,8 @@ use smart_default::SmartDefault;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+pub use self::uploads::Upload;
+use self::uploads::Uploads;
 use crate::store::StoreSpace;
 use crate::{Principal, Untrusted};
 
@@ -51,11 +56,11 @@ pub enum Resource {
     Memory,
     /// [`TLS_BYTES`] for each TLS connection.
     Tls,
-    /// Bytes of queued MQTT messages and buffers.
+    /// Bytes of queued MQTT messages.
     Buffers,
-    /// The part of `Buffers` that belongs to packets that are still being received.
+    /// Bytes that are reserved for [`Upload`]s. What has arrived of them is part of `Memory`.
     Uploads,
-    /// The part of `Memory` that AMQP connections have encoded and not yet written.
+    /// The part of `Memory` that connections have encoded and not yet written.
     Output,
     /// Bytes of the messages in the send queues of ZeroMQ peers and AMQP subscribers.
     SendQueues,
@@ -184,6 +189,7 @@ pub struct Accounts {
     lasting: Mutex<Vec<Weak<Principal>>>,
     short: Mutex<BTreeSet<(Principal, Resource)>>,
     became_short: Notify,
+    uploads: Mutex<Uploads>,
 }
 
 impl Accounts {
@@ -200,6 +206,14 @@ impl Accounts {
         // Charges are estimates, and a burst of high ones must not stop the other logins. More than
         // a quarter would let essential claims pass until they have taken more than their share.
         self.min_free.store(bytes / 4, Relaxed);
+        self.uploads.lock().start_turns(self.free_memory());
+    }
+
+    /// Sets the most bytes that all [`Upload`]s reserve together, beside one very large message.
+    pub fn set_max_upload_bytes(&self, bytes: usize) {
+        let mut uploads = self.uploads.lock();
+        uploads.max_bytes = bytes;
+        uploads.start_turns(self.free_memory());
     }
 
     /// Returns the bytes that all logins hold, without the queued messages that they may share.

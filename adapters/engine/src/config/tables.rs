@@ -207,7 +207,9 @@ pub struct Limits {
     /// MQTT: the total size of retained messages.
     #[default(Size::new(64 * MIB))]
     pub max_retained_bytes: Size<0, { 1024 * GIB }>,
-    /// MQTT: the total size of all clients' queues and buffers.
+    /// The total size of the queues and buffers of MQTT clients. Large MQTT packets and HTTP bodies
+    /// that are being received may take as much again. In the gateway, the default is a third of
+    /// `memory_high`, and at least 24 MiB.
     #[default(Size::new(256 * MIB))]
     pub max_held_bytes: Size<MIB, { 1024 * GIB }>,
     /// MQTT: the total size of the user properties of one PUBLISH.
