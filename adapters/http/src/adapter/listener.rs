@@ -133,7 +133,7 @@ impl Adapter for HttpListener {
     }
 
     fn max_memory(spec: &ComponentSpec<Self>) -> u64 {
-        server::max_memory(&spec.instance().common)
+        server::max_memory(&spec.instance().common, &spec.settings.limits)
     }
 
     async fn build(

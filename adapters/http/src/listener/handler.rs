@@ -25,8 +25,8 @@ use weida_net::http::BodyError;
 
 use super::connection::{Connection, IDLE_TIMEOUT};
 use super::login::Session;
-use super::memory::BodyReservation;
-use super::server::{FREE_BODY_BYTES, Settings};
+use super::memory::BodyMemory;
+use super::server::Settings;
 use crate::codec::compression::{Coding, Decoder, ENCODED_BODY_FIELDS, UnsupportedCoding};
 use crate::routes::headers::{self, TRACEPARENT, TRACESTATE};
 use crate::routes::source::response::{self, Response};
@@ -174,6 +174,29 @@ fn trace(fields: &HeaderMap) -> Option<Box<Trace>> {
     }))
 }
 
+/// Decompresses a body to at most `limit` bytes. `memory` grows to the larger of its two sizes.
+async fn decompress(
+    coding: Coding,
+    body: Bytes,
+    limit: usize,
+    memory: &mut BodyMemory,
+) -> Result<Bytes, RequestError> {
+    let mut payload = Vec::new();
+    let mut next = Some(Decoder::new(coding, body));
+    while let Some(decoder) = next {
+        let chunk;
+        (chunk, next) = decoder.next().await.map_err(RequestError::Corrupt)?;
+        let size = payload.len() + chunk.len();
+        if size > limit {
+            return Err(BodyError::TooLarge(limit).into());
+        }
+        memory.grow_to(size);
+        memory.wait_for_room(size).await;
+        payload.extend_from_slice(&chunk);
+    }
+    Ok(payload.into_boxed_slice().into())
+}
+
 impl Connection {
     async fn receive(
         &self,
@@ -203,15 +226,20 @@ impl Connection {
             return Err(RequestError::Signature);
         }
         let coding = Coding::of(&head.headers)?;
-        let (mut payload, mut memory) = self.read_body(settings, session, body).await?;
+        let limit = settings.max_body_bytes();
+        let max_bytes = match body.size_hint().exact() {
+            Some(bytes) if coding.is_none() => usize::try_from(bytes).unwrap_or(limit),
+            Some(_) | None => limit,
+        };
+        let mut memory = BodyMemory::new(session.slot.account(), self.address.ip(), max_bytes);
+        let mut payload = self.read_body(settings, body, &mut memory).await?;
         if !verifiers().all(|verifier| verifier.verify(&head.headers, &payload)) {
             return Err(RequestError::Signature);
         }
         if let Some(coding) = coding
             && !payload.is_empty()
         {
-            let limit = settings.max_body_bytes();
-            payload = (self.decompress(coding, payload, limit, session, &mut memory)).await?;
+            payload = decompress(coding, payload, limit, &mut memory).await?;
         }
         let mut envelope = Envelope::new(Topic::new(&TOPICS, name), payload, Instant::now());
         envelope.session = Some(Arc::clone(&session.client.reference));
@@ -252,38 +280,34 @@ impl Connection {
             .ok_or(RequestError::NoRoute)
     }
 
-    /// Reads a body, and returns it with its share of the listener's memory.
     async fn read_body(
         &self,
         settings: &Settings,
-        session: &Session,
         mut body: Incoming,
-    ) -> Result<(Bytes, Option<BodyReservation<'_>>), RequestError> {
-        let listener = &self.listener;
+        memory: &mut BodyMemory,
+    ) -> Result<Bytes, RequestError> {
         let limit = settings.max_body_bytes();
-        if body.size_hint().lower() > limit as u64 {
+        let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
+        if announced > limit {
             return Err(BodyError::TooLarge(limit).into());
         }
-        if listener.process.pressure.stops_reading() {
+        // hyper buffers more of a body once it is polled, so the wait comes first.
+        memory.wait_for_room(announced).await;
+        if self.listener.process.pressure.stops_reading() {
             return Err(RequestError::NoMemory);
         }
         let mut payload = Vec::new();
-        let mut memory = None::<BodyReservation<'_>>;
         let mut deadline = Instant::now() + settings.handshake_timeout();
         loop {
-            let next = timeout_at(deadline, body.frame());
-            let frame = match &memory {
-                Some(memory) => memory.evicted.run_until_cancelled(next).await,
-                None => Some(next.await),
+            let frame = tokio::select! {
+                biased;
+                frame = timeout_at(deadline, body.frame()) => frame,
+                () = memory.given_up() => return Err(RequestError::TooSlow),
             };
-            let frame = frame.ok_or(RequestError::NoMemory)?;
             let frame = frame.map_err(|_| RequestError::TooSlow)?;
             let Some(frame) = frame.transpose().map_err(BodyError::from)? else {
-                if let Some(memory) = &memory {
-                    memory.complete().ok_or(RequestError::NoMemory)?;
-                }
                 // The route counts only the length toward its buffer.
-                return Ok((payload.into_boxed_slice().into(), memory));
+                return Ok(payload.into_boxed_slice().into());
             };
             // Trailers are ignored.
             let chunk = frame.into_data().unwrap_or_default();
@@ -291,56 +315,16 @@ impl Connection {
             if size > limit {
                 return Err(BodyError::TooLarge(limit).into());
             }
-            let bytes = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
-            if size > FREE_BODY_BYTES {
-                self.reserve(chunk.len(), session, &mut memory)?;
-            }
+            memory.grow_to(size);
+            // A body of unknown size asks for its turn when it becomes large.
+            let asked_at = Instant::now();
+            memory.wait_for_room(size).await;
+            deadline += asked_at.elapsed();
+            payload.reserve_exact(announced.saturating_sub(payload.len()));
             payload.extend_from_slice(&chunk);
+            let bytes = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
             deadline = (deadline + TIME_PER_BYTE * bytes).min(Instant::now() + IDLE_TIMEOUT);
         }
-    }
-
-    /// Decompresses a body to at most `limit` bytes. `memory` grows to the larger of its two sizes.
-    async fn decompress<'a>(
-        &'a self,
-        coding: Coding,
-        body: Bytes,
-        limit: usize,
-        session: &Session,
-        memory: &mut Option<BodyReservation<'a>>,
-    ) -> Result<Bytes, RequestError> {
-        let counted = body.len().max(FREE_BODY_BYTES);
-        let mut payload = Vec::new();
-        let mut next = Some(Decoder::new(coding, body));
-        while let Some(decoder) = next {
-            let chunk;
-            (chunk, next) = decoder.next().await.map_err(RequestError::Corrupt)?;
-            let size = payload.len() + chunk.len();
-            if size > limit {
-                return Err(BodyError::TooLarge(limit).into());
-            }
-            if size > counted {
-                self.reserve(chunk.len().min(size - counted), session, memory)?;
-            }
-            payload.extend_from_slice(&chunk);
-        }
-        if let Some(memory) = memory {
-            memory.complete().ok_or(RequestError::NoMemory)?;
-        }
-        Ok(payload.into_boxed_slice().into())
-    }
-
-    /// Adds `bytes` to a body's share of the listener's memory.
-    fn reserve<'a>(
-        &'a self,
-        bytes: usize,
-        session: &Session,
-        memory: &mut Option<BodyReservation<'a>>,
-    ) -> Result<(), RequestError> {
-        let memory = memory.get_or_insert_with(|| {
-            (self.listener.body_memory).reserve(session.slot.account(), self.address.ip())
-        });
-        (memory.grow(bytes, Instant::now())).ok_or(RequestError::NoMemory)
     }
 
     fn reject_request(&self, session: &Session, head: &Parts, error: &RequestError) -> Response {

@@ -14,7 +14,6 @@ use weida_engine::{ComponentContext, Principal, Rejection, RouteTable};
 use weida_net::ServerTls;
 use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
 
-use super::memory::BodyMemory;
 use crate::config::listener::{ListenerOptions, SourceConfig};
 use crate::routes::source::RouteSource;
 use crate::routes::source::signature::SignatureVerifier;
@@ -22,20 +21,13 @@ use crate::routes::topic::Filter;
 
 /// The largest request head, which is also the size of a connection's read buffer.
 pub(crate) const MAX_HEAD_BYTES: usize = 32 << 10;
-/// The part of each body that does not count toward the [`BodyMemory`], so that large
-/// uploads cannot block small messages.
+/// A body of up to this size needs no turn, so that large uploads cannot block small messages.
 pub(crate) const FREE_BODY_BYTES: usize = 16 << 10;
 /// What a connection takes from the account of its login: its task, its buffers and a small body.
 const SESSION_BYTES: usize = 32 << 10;
-/// The least memory for the remainders of all bodies.
-const BODY_MEMORY: usize = 64 << 20;
 
 fn max_body_bytes(config: &ListenerConfig) -> usize {
     config.max_message_bytes.map_or(1 << 20, Size::get)
-}
-
-fn body_memory(config: &ListenerConfig) -> usize {
-    BODY_MEMORY.max(2 * max_body_bytes(config))
 }
 
 pub(super) fn max_sessions(config: &ListenerConfig) -> usize {
@@ -43,8 +35,11 @@ pub(super) fn max_sessions(config: &ListenerConfig) -> usize {
 }
 
 /// Returns the most memory that clients can make a listener hold.
-pub(crate) fn max_memory(config: &ListenerConfig) -> u64 {
-    (max_sessions(config) * (MAX_HEAD_BYTES + FREE_BODY_BYTES) + body_memory(config)) as u64
+pub(crate) fn max_memory(config: &ListenerConfig, limits: &Limits) -> u64 {
+    let sessions = max_sessions(config);
+    let largest = max_body_bytes(config);
+    let bodies = (sessions * largest).min(limits.max_held_bytes.get() + largest);
+    (sessions * (MAX_HEAD_BYTES + FREE_BODY_BYTES) + bodies) as u64
 }
 
 /// The part of a listener that a reload replaces.
@@ -87,6 +82,8 @@ impl Settings {
                 handle: cx.source(&source.spec.route.id)?,
             });
         }
+        let accounts = cx.security().accounts();
+        accounts.set_max_upload_bytes(spec.settings.limits.max_held_bytes.get());
         Ok(Self {
             config: spec.instance().common.clone(),
             options: spec.instance().options.clone(),
@@ -113,7 +110,6 @@ pub(crate) struct ListenerState {
     pub(crate) name: Arc<str>,
     pub(crate) tls: Option<ServerTls>,
     pub(crate) process: Arc<Process>,
-    pub(super) body_memory: BodyMemory,
     /// By the first digit of the status code: up to 3, 4 and 5.
     responses: [Counter; 3],
     pub(super) settings: RwLock<Arc<Settings>>,
@@ -165,7 +161,6 @@ impl ListenerState {
             name: Arc::clone(name),
             tls,
             process: Arc::clone(&cx.process),
-            body_memory: BodyMemory::new(body_memory(&settings.config), settings.max_body_bytes()),
             responses: ["2xx", "4xx", "5xx"].map(responses),
             admission: cx.security().admission(
                 name,

@@ -9,13 +9,15 @@ use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use weida_engine::access::account::{Accounts, Resource};
 use weida_engine::access::auth::testing::Users;
 use weida_engine::adapter::memory::IngressProbe;
 use weida_engine::adapter::{ComponentSpec, Reload, ReloadPlan, SinkCaps};
 use weida_engine::{
-    Component, DropCause, Headers, MemoryRouteTable, Outcome, Refusal, Reply, RequestFailure,
+    Component, DropCause, Headers, MemoryRouteTable, Outcome, Principal, Refusal, Reply,
+    RequestFailure,
 };
-use weida_testkit::{eventually, skip_time};
+use weida_testkit::{eventually, skip_time, wait_for};
 
 use super::server::HttpMessage;
 use super::{TIMEOUT, TOPICS, component, parse, route_end, start};
@@ -89,6 +91,10 @@ impl TestListener {
             address,
             _tasks: tasks,
         }
+    }
+
+    fn accounts(&self) -> Arc<Accounts> {
+        Arc::clone(self.table.context().security().accounts())
     }
 
     async fn connect(&self) -> Client {
@@ -240,21 +246,30 @@ async fn only_a_signed_body_reaches_a_route_with_a_signature() {
 }
 
 #[tokio::test]
-async fn stalled_upload_of_one_user_leaves_room_for_another() {
-    let keys = "auth = ['password', 'anonymous']\nmax_message_bytes = '32MiB'";
-    let listener = TestListener::start(keys).await;
-    let head =
-        |login| format!("POST /in/ann/a HTTP/1.1\r\n{login}content-length: 31457280\r\n\r\n");
-    let body = "x".repeat(30 << 20);
+async fn stalled_upload_leaves_room_for_another_user_and_gives_way_to_its_own() {
+    let listener = TestListener::start("auth = ['password', 'anonymous']").await;
+    listener.accounts().set_max_upload_bytes(400_000);
+    let head = |login| format!("POST /in/ann/a HTTP/1.1\r\n{login}content-length: 50000\r\n\r\n");
+    let body = "x".repeat(50_000);
     let mut stalled = Vec::new();
-    for _ in 0..2 {
+    for _ in 0..6 {
         let mut client = listener.connect().await;
         client.write(&(head("") + &body[1..])).await;
         stalled.push(client);
     }
-    let mut client = listener.connect().await;
-    client.write(&(head(ANN) + &body)).await;
-    assert_eq!(client.status().await, 202);
+    let anonymous = listener.accounts().get(&Principal::anonymous());
+    let all_reserved = || anonymous.held(Resource::Uploads) == 300_000;
+    wait_for("all have their turns", all_reserved).await;
+    let mut waiting = listener.connect().await;
+    waiting.write(&(head("") + &body)).await;
+    let mut ann = listener.connect().await;
+    ann.write(&(head(ANN) + &body)).await;
+    assert_eq!(ann.status().await, 202);
+    waiting.assert_silent().await;
+    skip_time(Duration::from_secs(11)).await;
+    assert_eq!(waiting.status().await, 202);
+    let statuses = stalled.iter_mut().map(|client| Box::pin(client.status()));
+    assert_eq!(futures_util::future::select_all(statuses).await.0, 408);
 }
 
 #[tokio::test]
@@ -489,19 +504,31 @@ async fn connections_of_one_login_leave_memory_for_another() {
 }
 
 #[tokio::test]
-async fn large_bodies_share_a_memory_limit_that_small_ones_bypass() {
-    let listener = TestListener::start("auth = ['anonymous']\nmax_message_bytes = '30MiB'").await;
+async fn large_bodies_take_turns_that_small_ones_bypass() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    // One login may reserve three quarters of that, which is six bodies.
+    listener.accounts().set_max_upload_bytes(800_000);
     listener.route.hold();
-    let request = "POST /in/a HTTP/1.1\r\ncontent-length: 31457280\r\n\r\n".to_owned();
-    let request = request + &"x".repeat(30 << 20);
-    let mut clients = Vec::new();
-    for _ in 0..3 {
-        clients.push(listener.connect().await);
-        clients.last_mut().unwrap().write(&request).await;
+    let body = "x".repeat(100_000);
+    let mut uploads = JoinSet::new();
+    for number in 0..20 {
+        let request = if number % 2 == 0 {
+            format!("POST /in/a HTTP/1.1\r\ncontent-length: 100000\r\n\r\n{body}")
+        } else {
+            let head = "POST /in/a HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n";
+            format!("{head}186a0\r\n{body}\r\n0\r\n\r\n")
+        };
+        let mut client = listener.connect().await;
+        uploads.spawn(async move {
+            client.write(&request).await;
+            client.status().await
+        });
     }
-    let statuses = clients.iter_mut().map(|client| Box::pin(client.status()));
-    assert_eq!(futures_util::future::select_all(statuses).await.0, 503);
+    wait_for("bodies have their turns", || listener.route.held() > 0).await;
     assert_eq!(listener.post("/ask", "").await, 202);
+    assert!(listener.route.held() <= 7);
+    listener.route.release_all();
+    assert_eq!(uploads.join_all().await, [202; 20]);
 }
 
 #[tokio::test]
