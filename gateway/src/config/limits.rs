@@ -33,8 +33,8 @@ const MIN_SESSION_MEMORY: u64 = 8 * MIB;
 pub(super) struct MemoryTable {
     /// The memory use above which new sessions are rejected and route buffers are halved. A size,
     /// or a percentage of the machine's or control group's memory. The routes share a budget of
-    /// just under half of it. Below 768 MiB, it also lowers the defaults of `max_held_bytes`,
-    /// `max_retained_bytes` and `max_retained`.
+    /// just under half of it. It also sets the default of `max_held_bytes`, and below 512 MiB it
+    /// lowers those of `max_retained_bytes` and `max_retained`.
     #[default("75%")]
     memory_high: String,
     /// The memory use above which listeners stop reading and routes hold one message at a time,
@@ -84,12 +84,12 @@ pub(super) fn read(
     (limits, thresholds)
 }
 
-/// Lowers the defaults of what clients may hold. Retained messages and offline sessions stay,
-/// so memory pressure that they cause would never end.
+/// Fits the defaults of what clients may hold to the memory. Retained messages and offline sessions
+/// stay, so memory pressure that they cause would never end.
 fn fit_defaults(limits: &mut Limits, memory_high: u64, section: &Section) {
     if !section.has("max_held_bytes") {
         let fitting = (memory_high / 3).max(MIN_HELD_BYTES);
-        limits.max_held_bytes = Size::new(limits.max_held_bytes.as_u64().min(fitting));
+        limits.max_held_bytes = Size::new(fitting);
     }
     let session_memory = memory_high.max(MIN_SESSION_MEMORY);
     limits.session_memory = usize::try_from(session_memory).unwrap_or(usize::MAX);

@@ -104,7 +104,7 @@ fn memory_for_sessions_grows_with_the_memory_limit() {
 #[test]
 fn defaults_for_mqtt_clients_follow_the_memory_limit() {
     for (memory, keys, expected) in [
-        ("768MiB", "", [256 << 20, 64 << 20, 100_000]),
+        ("960MiB", "", [320 << 20, 64 << 20, 100_000]),
         ("96MiB", "", [32 << 20, 12 << 20, 24_576]),
         ("24MiB", "", [24 << 20, 4 << 20, 8192]),
         (
