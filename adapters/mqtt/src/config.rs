@@ -35,8 +35,8 @@ pub use crate::codec::TopicFilter;
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 255 << 20;
 /// The default of a listener's `max_message_bytes`. Device lists and camera images exceed 1 MiB.
 pub(crate) const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 << 20;
-/// The default of `mqtt.queue_messages` for a queue in memory.
-const DEFAULT_QUEUE_MESSAGES: usize = 1000;
+/// The length by which a queue paces its senders if `mqtt.queue_messages` is not set.
+const PACING_MESSAGES: usize = 1000;
 
 /// The settings of an [`MqttServer`](crate::MqttServer): all MQTT listeners and their routes.
 #[derive(Debug, Clone, SmartDefault)]
@@ -134,10 +134,10 @@ impl Listener {
 /// The limits of one session's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueueLimits {
-    /// Maximum number of QoS 1 and 2 messages that are queued or in flight.
+    /// A number of QoS 1 and 2 messages that are queued or in flight. Senders slow down at half of it.
     pub(crate) messages: usize,
-    /// Whether a session in the store may exceed `messages`, which then only paces its senders.
-    pub(crate) grows_in_store: bool,
+    /// Whether the queue is full at `messages`.
+    pub(crate) is_count_limited: bool,
     pub(crate) bytes: usize,
     pub(crate) full: QueueFull,
     pub(crate) qos0_offline: bool,
@@ -150,8 +150,8 @@ impl QueueLimits {
         Self {
             messages: mqtt
                 .queue_messages
-                .map_or(DEFAULT_QUEUE_MESSAGES, |count| count.get()),
-            grows_in_store: mqtt.queue_messages.is_none(),
+                .map_or(PACING_MESSAGES, |count| count.get()),
+            is_count_limited: mqtt.queue_messages.is_some(),
             bytes: mqtt.queue_bytes.get(),
             full: mqtt.queue_full,
             qos0_offline: mqtt.queue_qos0,

@@ -166,7 +166,8 @@ impl Adapter for MqttListener {
         // The worst case has as many TLS sessions as possible.
         listeners.sort_by_key(|listener| Reverse(listener.tls.is_some()));
         let mut sessions_left = limits.max_sessions.as_u64();
-        let mut total = limits.max_held_bytes.as_u64() + limits.max_retained_bytes.as_u64();
+        // Large packets may take as much as the queues and buffers.
+        let mut total = 2 * limits.max_held_bytes.as_u64() + limits.max_retained_bytes.as_u64();
         total += max_index_bytes(limits.max_held_bytes.get()) as u64;
         for listener in listeners {
             let configured = listener.max_sessions.map(|count| count.as_u64());

@@ -5,5 +5,5 @@ mod read;
 mod write;
 
 pub(crate) use close::close;
-pub(crate) use read::ReadBuffer;
+pub(crate) use read::{MIN_READ_BYTES, ReadBuffer};
 pub(crate) use write::WriteBuffer;

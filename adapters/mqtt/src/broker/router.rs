@@ -6,6 +6,7 @@
 //! sessions' queues.
 
 mod cow_map;
+mod missed;
 mod replay;
 mod retained;
 mod shared;
@@ -32,7 +33,7 @@ use super::session::stored_key::StoredKey;
 use super::settlement::FanOutTracker;
 use super::waiting_sinks::WaitingSinks;
 use crate::broker::session::{
-    BlockedPublishSlot, EnqueueResult, JournalToken, MessageCopy, Session, SessionRouter,
+    BlockedPublishSlot, EnqueueResult, HeldCopy, JournalToken, MessageCopy, Session, SessionRouter,
     Subscription, WakeList,
 };
 use crate::codec::{SubscriptionIds, TopicFilter, TopicName};
@@ -70,8 +71,23 @@ pub(crate) struct PublishContext<'a> {
     pub(crate) blocked_slot: Option<&'a BlockedPublishSlot>,
     /// Set to defer wake-ups until the end of a batch.
     pub(crate) wakes: Option<&'a mut WakeList>,
-    /// Set if the publisher can pause. Collects the subscribers that need time to catch up.
-    pub(crate) behind: Option<&'a mut Vec<BehindSubscriber>>,
+    /// Set if the publisher can pause. Collects what it has to wait for.
+    pub(crate) waits: Option<&'a mut Waits>,
+}
+
+/// The reasons for a publisher to pause.
+#[derive(Debug, Default)]
+pub(crate) struct Waits {
+    /// The subscribers that need time to catch up.
+    pub(crate) behind: Vec<BehindSubscriber>,
+    /// The copies for which there is no memory yet.
+    pub(crate) held: Vec<HeldCopy>,
+}
+
+impl Waits {
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.behind.is_empty() && self.held.is_empty()
+    }
 }
 
 /// A subscriber whose queue is more than half full, although it has kept up so far.
@@ -310,19 +326,64 @@ impl Router {
         for session_hits in hits.chunk_by(|(a, _), (b, _)| a == b) {
             group.clear();
             group.extend(session_hits.iter().map(|(_, subscription)| *subscription));
-            // MQTT also allows one copy with all identifiers, but clients such as Node-RED ignore
-            // it. [MQTT5 3.3.4]
-            let separate = if group.iter().any(|subscription| subscription.id.is_some()) {
-                group.len().min(MAX_COPIES_PER_SESSION - 1)
-            } else {
-                0
-            };
-            let (separate, merged) = group.split_at(separate);
-            separate.chunks(1).for_each(|one| fan_out.deliver(one));
-            fan_out.deliver(merged);
+            for_each_copy(&group, |subscriptions| fan_out.deliver(subscriptions));
         }
         fan_out.result
     }
+}
+
+/// Calls `copy` for each copy that a session gets for its matching `subscriptions`, with those that
+/// the copy serves.
+fn for_each_copy(subscriptions: &[&Subscription], mut copy: impl FnMut(&[&Subscription])) {
+    // MQTT also allows one copy with all identifiers, but clients such as Node-RED ignore it.
+    // [MQTT5 3.3.4]
+    let has_ids = subscriptions
+        .iter()
+        .any(|subscription| subscription.id.is_some());
+    let separate = if has_ids {
+        subscriptions.len().min(MAX_COPIES_PER_SESSION - 1)
+    } else {
+        0
+    };
+    let (separate, merged) = subscriptions.split_at(separate);
+    separate.chunks(1).for_each(&mut copy);
+    copy(merged);
+}
+
+/// Returns a copy of `message` with the merged options of one session's subscriptions, or `None` if
+/// the session may not receive it.
+fn merged_copy<'a>(
+    message: Arc<Message>,
+    first: &Subscription,
+    others: impl Iterator<Item = &'a &'a Subscription>,
+) -> Option<MessageCopy> {
+    let mut granted = first.options.max_qos;
+    let mut as_published = first.options.retain_as_published;
+    let mut filtered = first.filtered;
+    let mut subscription_ids = SubscriptionIds::default();
+    if let Some(id) = first.id {
+        subscription_ids.push(id);
+    }
+    for other in others {
+        granted = granted.max(other.options.max_qos);
+        as_published |= other.options.retain_as_published;
+        filtered |= other.filtered;
+        if let Some(id) = other.id
+            && subscription_ids.as_slice().len() < MAX_SUBSCRIPTION_IDS
+        {
+            subscription_ids.push(id);
+        }
+    }
+    if !first.session.may_deliver(filtered, message.topic()) {
+        return None;
+    }
+    let qos = message.publish().qos.min(granted);
+    let retain = message.publish().retain && as_published;
+    Some(MessageCopy {
+        retain,
+        subscription_ids,
+        ..MessageCopy::new(message, qos)
+    })
 }
 
 /// The state of one fan-out.
@@ -385,39 +446,26 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         let Some(message) = self.message().cloned() else {
             return;
         };
-        let mut granted = first.options.max_qos;
-        let mut as_published = first.options.retain_as_published;
-        let mut filtered = first.filtered;
-        let mut subscription_ids = SubscriptionIds::default();
-        if let Some(id) = first.id {
-            subscription_ids.push(id);
-        }
-        for other in matching {
-            granted = granted.max(other.options.max_qos);
-            as_published |= other.options.retain_as_published;
-            filtered |= other.filtered;
-            if let Some(id) = other.id
-                && subscription_ids.as_slice().len() < MAX_SUBSCRIPTION_IDS
-            {
-                subscription_ids.push(id);
-            }
-        }
-        if !session.may_deliver(filtered, message.topic()) {
+        let Some(copy) = merged_copy(message, first, matching) else {
             return;
-        }
-        let qos = message.publish().qos.min(granted);
-        let retain = message.publish().retain && as_published;
-        let copy = MessageCopy {
-            retain,
-            subscription_ids,
-            ..MessageCopy::new(message, qos)
         };
         self.result.matched += 1;
         let wakes = self.context.wakes.as_deref_mut();
-        let (enqueued, commit) = match self.context.tracker {
-            Some(tracker) if tracker.skips(session.number()) => return,
-            Some(tracker) => session.enqueue_routed(copy, tracker, wakes),
-            None => session.enqueue(copy, self.context.blocked_slot, wakes),
+        let blocked_slot = self.context.blocked_slot;
+        // A paused client could not acknowledge its own copies.
+        let mut waits = if origin == Some(session.number()) {
+            None
+        } else {
+            self.context.waits.as_deref_mut()
+        };
+        let (enqueued, commit) = match (self.context.tracker, &mut waits) {
+            (Some(tracker), _) if tracker.skips(session.number()) => return,
+            (Some(tracker), _) => session.enqueue_routed(copy, tracker, wakes),
+            (None, None) => session.enqueue(copy, blocked_slot, wakes),
+            (None, Some(waits)) => match session.enqueue_or_hold(copy, blocked_slot, wakes) {
+                Ok(enqueued) => enqueued,
+                Err(held) => return waits.held.push(*held),
+            },
         };
         self.result.commit = self.result.commit.max(commit);
         if matches!(enqueued, EnqueueResult::Dropped | EnqueueResult::EndSession) {
@@ -427,13 +475,11 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         }
         if enqueued == EnqueueResult::Congested {
             self.result.congested = true;
-            // A paused client could not acknowledge its own copies.
-            if let Some(behind) = &mut self.context.behind
-                && origin != Some(session.number())
+            if let Some(waits) = waits
                 && let Some(caught_up) = session.outbound().behind()
             {
                 let session = Arc::clone(session);
-                behind.push(BehindSubscriber { session, caught_up });
+                waits.behind.push(BehindSubscriber { session, caught_up });
             }
         }
         self.record_receiver(session.number());

@@ -6,11 +6,13 @@
 
 mod blocked;
 mod budget;
+mod buffers;
 mod connection_handle;
 mod copy;
 mod cost;
 mod deadlines;
 mod eviction;
+mod held;
 mod inbound_qos2;
 mod journal;
 mod journal_token;
@@ -39,14 +41,16 @@ use weida_engine::SessionKey;
 
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
 pub(crate) use budget::{
-    FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, Reservation, SMALL_BYTES,
+    FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, Reader, Reservation, SMALL_BYTES,
     SharedBudget, max_index_bytes,
 };
+pub(crate) use buffers::{BufferCharge, BufferSizes};
 pub(crate) use connection_handle::{
     ConnectionHandle, ConnectionInfo, DisconnectRequest, WillPublisher,
 };
 pub(crate) use copy::{CopyKey, InFlightCopy, MessageCopy, SharedQueue};
 pub(crate) use cost::Cost;
+pub(crate) use held::HeldCopy;
 pub(crate) use inbound_qos2::{InboundQos2, Qos2State};
 pub(crate) use journal::{
     AtomicBatch, CommitWaiter, ContentRef, Journal, NoopJournal, Persister, RetainedChange,
@@ -287,6 +291,29 @@ impl Session {
     ) -> (EnqueueResult, JournalToken) {
         let pushed = self.outbound().push(copy, blocked_slot);
         self.wake_for(pushed, wakes)
+    }
+
+    /// Like [`enqueue`](Self::enqueue), for a publisher that can wait. Returns the copy if the client
+    /// reads and its queue is short, but there is no memory for it.
+    pub(crate) fn enqueue_or_hold(
+        self: &Arc<Self>,
+        copy: MessageCopy,
+        blocked_slot: Option<&BlockedPublishSlot>,
+        wakes: Option<&mut WakeList>,
+    ) -> Result<(EnqueueResult, JournalToken), Box<HeldCopy>> {
+        let mut outbound = self.outbound();
+        let offered = if outbound.must_line_up(&copy) {
+            Err(copy)
+        } else {
+            outbound.offer(copy, blocked_slot)
+        };
+        match offered {
+            Ok(pushed) => {
+                drop(outbound);
+                Ok(self.wake_for(pushed, wakes))
+            }
+            Err(copy) => Err(Box::new(HeldCopy::new(self, copy, outbound.line()))),
+        }
     }
 
     /// Like [`enqueue`](Self::enqueue), for a copy that comes from a route.

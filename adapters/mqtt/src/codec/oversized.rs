@@ -106,10 +106,11 @@ impl PayloadSkipper {
     }
 }
 
-/// Returns the size of the incomplete packet at the front of `src`, without its fixed header.
+/// Returns the size of the incomplete packet at the front of `src`, with its fixed header.
 pub(crate) fn pending_packet_bytes(src: &[u8]) -> Option<usize> {
-    let (body_bytes, _) = varint::decode(src.get(1..)?).ok()??;
-    usize::try_from(body_bytes).ok()
+    let (body_bytes, length_bytes) = varint::decode(src.get(1..)?).ok()??;
+    let fixed_bytes = length_bytes.saturating_add(1);
+    usize::try_from(body_bytes).ok()?.checked_add(fixed_bytes)
 }
 
 /// Returns the topic of the incomplete PUBLISH at the front of `src`, unless it is an alias.

@@ -40,10 +40,11 @@ pub struct ListenerOptions {
 pub struct ListenerMqtt {
     /// Serves MQTT over WebSocket instead of plain MQTT. Write `{}` for the defaults.
     pub websocket: Option<WebSocket>,
-    /// Maximum number of QoS 1 and 2 messages in one session's queue. By default, a session in the
-    /// store is limited only in bytes, and any other queue to 1,000 messages.
+    /// Maximum number of QoS 1 and 2 messages in one session's queue. By default, only
+    /// `queue_bytes` limits it.
     pub queue_messages: Option<Count<1, 1_000_000>>,
-    /// Maximum total size of the QoS 1 and 2 messages in one session's queue.
+    /// Maximum total size of the QoS 1 and 2 messages in one session's queue. A message counts with its
+    /// topic, its properties and 64 bytes.
     #[default(Size::new(8 * MIB))]
     pub queue_bytes: Size<KIB, GIB>,
     /// The overflow policy of a full queue.

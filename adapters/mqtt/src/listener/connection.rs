@@ -37,7 +37,6 @@ use std::time::Duration;
 use tokio::task::unconstrained;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::{debug, info};
-use weida_engine::access::account::Turn;
 
 use super::context::ServerContext;
 use super::login_watch::LoginWatch;
@@ -46,7 +45,8 @@ use super::stream::Stream;
 use super::will;
 use crate::broker::io::{ReadBuffer, WriteBuffer};
 use crate::broker::session::{
-    CommitWaiter, ConnectionHandle, DisconnectRequest, JournalToken, Reservation, Session, WakeList,
+    BufferCharge, CommitWaiter, ConnectionHandle, DisconnectRequest, JournalToken, Session,
+    WakeList,
 };
 use crate::codec::{Packet, PacketId, PacketType, Publish, ReasonCode, Violation};
 use crate::metrics::CloseCause;
@@ -57,7 +57,7 @@ pub(crate) use close_reason::CloseReason;
 use counters::LocalCounters;
 use final_input::FinalInput;
 pub(crate) use idle::ServedConnection;
-use memory::UnfinishedPacket;
+use memory::Turns;
 use outgoing::OutgoingMessages;
 use pacing::Pacing;
 use stall::SubscriberProgress;
@@ -66,6 +66,8 @@ pub(crate) use unacked::UnackedPublishes;
 /// Maximum number of bytes to take from the session's queue and encode before writing to the
 /// socket.
 const BATCH_BYTES: usize = 64 << 10;
+/// The same while memory is scarce.
+const SMALL_BATCH_BYTES: usize = 4 << 10;
 /// Reading pauses while more than this many bytes of control packets are unsent.
 const MAX_CONTROL_BYTES: usize = 64 << 10;
 /// Reading pauses while more than this many bytes are waiting for full routes.
@@ -143,15 +145,12 @@ pub(crate) struct ConnectionDriver {
     /// Number of rejected filters that have been logged.
     logged_filters: u8,
     /// This connection's share of the memory budget.
-    share: Reservation,
-    unfinished: Option<UnfinishedPacket>,
-    /// Lets that packet grow while the login has no room.
-    turn: Option<Turn>,
-    /// Whether reading is paused because the memory budget is exceeded and this connection
-    /// contributes to it, or because it has no room for the rest of a large packet.
+    buffers: BufferCharge,
+    turns: Turns,
+    /// Whether reading is paused because memory is scarce and this connection holds some.
     is_over_budget: bool,
-    /// Whether shared subscriptions or retained replays have messages that did not fit into the
-    /// session's queue yet.
+    /// Whether messages wait for room that nothing signals: those of shared subscriptions or retained
+    /// ones for the session's queue, or one with a large header for the write buffer.
     has_backlog: bool,
 }
 
@@ -254,7 +253,7 @@ impl ConnectionDriver {
             let settle = |serial, verdict| acks.settle(serial, verdict);
             self.handler.poll_settled(cx, self.now, settle);
             self.poll_blocked_acks(cx);
-            self.pacing.poll(cx, self.now);
+            self.poll_pacing(cx);
             if !self.outgoing.finished.is_empty() {
                 self.progress.unacknowledged_since = None;
             }
@@ -263,9 +262,7 @@ impl ConnectionDriver {
             if !self.deferred_acks.is_empty() {
                 self.send_deferred_acks(cx)?;
             }
-            if self.final_input.is_none() {
-                self.encode_outgoing(cx)?;
-            }
+            let is_batch_full = self.final_input.is_none() && self.encode_outgoing(cx)?;
             drop(transaction);
             self.publish_results();
             if journal.is_fenced() {
@@ -273,12 +270,11 @@ impl ConnectionDriver {
                 self.write = WriteBuffer::default();
                 return Ok(());
             }
-            let is_batch_full = self.write.pending_bytes() >= BATCH_BYTES;
             let written = self.poll_output(cx);
             if read || written {
                 self.record_traffic();
             }
-            self.charge_budget()?;
+            self.charge_budget(cx)?;
             self.check_timers()?;
             if self.should_yield {
                 self.should_yield = false;
@@ -289,6 +285,7 @@ impl ConnectionDriver {
             let has_more = ((read || written) && (is_batch_full || self.has_deferred_work()))
                 || (!self.is_input_drained && self.fill(cx)?);
             if !has_more {
+                self.shrink_input();
                 self.arm_timer(cx);
                 return Ok(());
             }
@@ -304,7 +301,7 @@ impl ConnectionDriver {
             return Ok(false);
         }
         if !self.has_buffered_input {
-            match self.read.poll_fill(&mut self.stream, cx) {
+            match self.poll_read(cx) {
                 Poll::Pending => {
                     self.is_input_drained = true;
                     return Ok(false);
@@ -357,7 +354,7 @@ impl ConnectionDriver {
                 self.has_buffered_input = false;
                 break;
             };
-            self.unfinished = None;
+            self.turns.finish_packet();
             self.on_event(event)?;
         }
         Ok(true)
@@ -468,6 +465,7 @@ impl ConnectionDriver {
     /// further input from the client, so a pause cannot deadlock.
     fn is_paused(&self) -> bool {
         self.is_over_budget
+            || self.turns.is_waiting()
             || self.write.control_bytes() > MAX_CONTROL_BYTES
             || self.handler.is_full()
             || self.handler.backlog_bytes() > MAX_BACKLOG_BYTES
@@ -495,20 +493,25 @@ impl ConnectionDriver {
             return false;
         }
         let pending_bytes = self.write.pending_bytes();
-        let flushed = self.write.poll_flush(&mut self.stream, cx);
+        let part_bytes = (!self.stream.is_raw_socket()).then(|| self.batch_bytes());
+        let flushed = self
+            .write
+            .poll_flush_in_parts(&mut self.stream, cx, part_bytes);
         if matches!(flushed, Poll::Ready(Err(_))) {
             self.write_failed = true;
             self.start_final_input();
             return true;
         }
         let has_written = self.write.pending_bytes() < pending_bytes;
-        if (has_written || flushed.is_ready()) && self.stalled_since.take().is_some() {
+        let has_resumed =
+            (has_written || flushed.is_ready()) && self.stalled_since.take().is_some();
+        if has_resumed {
             self.report_upload();
         }
         if flushed.is_pending() {
             self.stalled_since.get_or_insert(self.now);
         }
-        has_written
+        has_written || has_resumed
     }
 
     /// Reports to the route of the oldest copy in flight that the client has read further bytes.
@@ -575,7 +578,7 @@ impl ConnectionDriver {
         include(self.busy_until());
         include(self.final_input.as_deref().map(FinalInput::deadline));
         include(self.progress_deadline());
-        include(self.unfinished.as_ref().map(|packet| packet.deadline(now)));
+        include(self.turns.deadline(now));
         include(self.withheld_since.map(|at| at + WITHHELD_ACK_TIMEOUT));
         include(self.handler.drop_deadline());
         include(self.blocked_acks.front().map(|blocked| blocked.deadline));

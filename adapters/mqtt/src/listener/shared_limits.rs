@@ -71,6 +71,8 @@ impl SharedLimits {
         ] {
             quota.set_limit(max, has_logins);
         }
+        self.accounts
+            .set_max_upload_bytes(limits.max_held_bytes.get());
     }
 
     /// Returns the memory budget of the sessions that `login` owns.

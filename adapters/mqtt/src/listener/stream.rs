@@ -27,17 +27,6 @@ impl Stream {
         matches!(self, Self::Plain(_) | Self::Unix(_))
     }
 
-    /// Returns the most output that the transport buffers while the socket is full.
-    pub(crate) fn max_unsent_bytes(&self) -> usize {
-        /// The default limit of rustls, and the size of a WebSocket frame.
-        const LAYER_BYTES: usize = 64 << 10;
-        match self {
-            Self::Plain(_) | Self::Unix(_) => 0,
-            Self::Tls(_) => LAYER_BYTES,
-            Self::WebSocket(socket) => LAYER_BYTES + socket.transport().max_unsent_bytes(),
-        }
-    }
-
     /// Disables delayed TCP ACKs. Because of Nagle's algorithm, a client that sends its handshake
     /// in several writes waits for each ACK.
     pub(crate) fn enable_quickack(&self) {

@@ -17,6 +17,7 @@ mod events;
 mod exactly_once;
 mod exchange;
 mod failover;
+mod fleet;
 mod flow;
 mod isolation;
 mod malformed;

@@ -11,7 +11,8 @@ use tokio_util::io::poll_read_buf;
 
 use crate::codec::pending_packet_bytes;
 
-const MIN_READ_BYTES: usize = 2 << 10;
+/// The size of a connection's first read.
+pub(crate) const MIN_READ_BYTES: usize = 2 << 10;
 const MAX_READ_BYTES: usize = 64 << 10;
 /// An allocation that has held more than this is freed once its packets are decoded.
 const MAX_KEPT_BYTES: usize = 256 << 10;
@@ -39,9 +40,23 @@ impl ReadBuffer {
     /// next packet would keep all of it alive.
     pub(crate) fn shrink(&mut self) {
         if self.peak_bytes > MAX_KEPT_BYTES && self.bytes.len() <= self.peak_bytes / 2 {
-            self.bytes = BytesMut::from(&self.bytes[..]);
-            self.peak_bytes = self.bytes.len();
+            self.move_to(self.bytes.len());
         }
+    }
+
+    /// Frees the memory that the buffered bytes do not need, for a connection that is about to wait.
+    pub(crate) fn shrink_to_fit(&mut self) {
+        let allocated = self.peak_bytes.max(self.bytes.capacity());
+        if allocated > 2 * self.bytes.len() + MIN_READ_BYTES {
+            self.move_to(self.bytes.len());
+        }
+    }
+
+    fn move_to(&mut self, capacity: usize) {
+        let mut moved = BytesMut::with_capacity(capacity);
+        moved.extend_from_slice(&self.bytes);
+        self.bytes = moved;
+        self.peak_bytes = self.bytes.len();
     }
 
     /// Reads once, at most 64 KiB. `Ok(0)` is the end of the stream.
@@ -50,7 +65,7 @@ impl ReadBuffer {
         stream: &mut R,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        if self.bytes.is_empty() && self.next_bytes == MIN_READ_BYTES {
+        if self.is_small() {
             return self.poll_small(stream, cx);
         }
         if self.bytes.is_empty() && self.bytes.capacity() > self.next_bytes * 4 {
@@ -60,7 +75,44 @@ impl ReadBuffer {
             self.bytes
                 .reserve(self.next_bytes + self.rest_of_large_packet());
         }
-        let capacity = (self.bytes.capacity() - self.bytes.len()).min(MAX_READ_BYTES);
+        self.poll_spare(stream, cx, MAX_READ_BYTES)
+    }
+
+    /// Like [`poll_fill`](Self::poll_fill), but reads only the rest of the incomplete packet, if that
+    /// has at most `max_packet_bytes`. Otherwise it reads little.
+    pub(crate) fn poll_fill_packet<R: AsyncRead + Unpin>(
+        &mut self,
+        stream: &mut R,
+        cx: &mut Context<'_>,
+        max_packet_bytes: usize,
+    ) -> Poll<io::Result<usize>> {
+        if self.bytes.is_empty() {
+            return self.poll_small(stream, cx);
+        }
+        let total = pending_packet_bytes(&self.bytes).filter(|total| *total <= max_packet_bytes);
+        let missing = match total {
+            Some(total) if total > self.bytes.len() => total - self.bytes.len(),
+            Some(_) | None => MIN_READ_BYTES,
+        };
+        if self.bytes.capacity() < self.bytes.len() + missing {
+            self.move_to(self.bytes.len() + missing);
+        }
+        self.poll_spare(stream, cx, missing.min(MAX_READ_BYTES))
+    }
+
+    /// Returns whether the next read of [`poll_fill`](Self::poll_fill) is one of the least size.
+    pub(crate) fn is_small(&self) -> bool {
+        self.bytes.is_empty() && self.next_bytes == MIN_READ_BYTES
+    }
+
+    /// Reads up to `max_bytes` into the spare capacity.
+    fn poll_spare<R: AsyncRead + Unpin>(
+        &mut self,
+        stream: &mut R,
+        cx: &mut Context<'_>,
+        max_bytes: usize,
+    ) -> Poll<io::Result<usize>> {
+        let capacity = (self.bytes.capacity() - self.bytes.len()).min(max_bytes);
         let mut spare = (&mut self.bytes).limit(capacity);
         let read = std::task::ready!(poll_read_buf(Pin::new(stream), cx, &mut spare));
         if let Ok(count) = read {

@@ -2,11 +2,10 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::AsyncWrite;
-use tokio_util::io::poll_write_buf;
 
 use crate::broker::session::PayloadReservation;
 
@@ -25,6 +24,10 @@ pub(crate) struct WriteBuffer {
     batch: BytesMut,
     /// The rest of a large payload whose header ends the batch, and its memory reservation.
     payload: Option<Box<(Bytes, PayloadReservation)>>,
+    /// The bytes that were written from `batch` since it was empty. Its allocation still has them.
+    written_bytes: usize,
+    /// The size of the last write, until the stream is flushed. TLS and WebSocket may hold it.
+    unflushed_bytes: usize,
 }
 
 impl WriteBuffer {
@@ -48,14 +51,20 @@ impl WriteBuffer {
         self.payload = Some(Box::new((payload, reservation)));
     }
 
-    /// Returns the total number of unwritten bytes.
-    pub(crate) fn pending_bytes(&self) -> usize {
-        self.copied_bytes() + self.payload.as_ref().map_or(0, |payload| payload.0.len())
+    /// Returns whether the last publish has a shared payload, which a further one would copy.
+    pub(crate) fn ends_with_shared_payload(&self) -> bool {
+        self.payload.is_some()
     }
 
-    /// Returns the number of unwritten bytes without a shared payload.
+    /// Returns the total number of unwritten bytes.
+    pub(crate) fn pending_bytes(&self) -> usize {
+        let shared = self.payload.as_ref().map_or(0, |payload| payload.0.len());
+        self.control.len() + self.batch.len() + shared
+    }
+
+    /// Returns the memory of the copies that wait for the socket, here and in the stream.
     pub(crate) fn copied_bytes(&self) -> usize {
-        self.control.len() + self.batch.len()
+        self.control.len() + self.batch.len() + self.written_bytes + self.unflushed_bytes
     }
 
     /// Returns the size of the control packets that have not joined the batch. It grows only while
@@ -70,10 +79,30 @@ impl WriteBuffer {
         stream: &mut W,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.pending_bytes() > 0 {
-            std::task::ready!(self.poll_write(stream, cx))?;
+        self.poll_flush_in_parts(stream, cx, None)
+    }
+
+    /// Like [`poll_flush`](Self::poll_flush). With `part_bytes`, a stream that makes a copy of its
+    /// own gets only that much at a time.
+    pub(crate) fn poll_flush_in_parts<W: AsyncWrite + Unpin>(
+        &mut self,
+        stream: &mut W,
+        cx: &mut Context<'_>,
+        part_bytes: Option<usize>,
+    ) -> Poll<io::Result<()>> {
+        loop {
+            if self.unflushed_bytes > 0 || self.pending_bytes() == 0 {
+                ready!(Pin::new(&mut *stream).poll_flush(cx))?;
+                self.unflushed_bytes = 0;
+            }
+            if self.pending_bytes() == 0 {
+                return Poll::Ready(Ok(()));
+            }
+            let written = ready!(self.poll_part(stream, cx, part_bytes.unwrap_or(usize::MAX)))?;
+            if part_bytes.is_some() {
+                self.unflushed_bytes = written;
+            }
         }
-        Pin::new(stream).poll_flush(cx)
     }
 
     /// Writes once. Returns `Ready(Ok(0))` if the buffer is empty.
@@ -82,22 +111,45 @@ impl WriteBuffer {
         stream: &mut W,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
+        self.poll_part(stream, cx, usize::MAX)
+    }
+
+    fn poll_part<W: AsyncWrite + Unpin>(
+        &mut self,
+        stream: &mut W,
+        cx: &mut Context<'_>,
+        max_bytes: usize,
+    ) -> Poll<io::Result<usize>> {
         if self.payload.is_none() && self.batch.len() < MAX_COALESCE_BYTES {
             self.merge_control();
         }
-        let stream = Pin::new(stream);
-        let written = std::task::ready!(match &mut self.payload {
-            _ if !self.batch.is_empty() => poll_write_buf(stream, cx, &mut self.batch),
-            Some(payload) => poll_write_buf(stream, cx, &mut payload.0),
+        let bytes = match &self.payload {
+            _ if !self.batch.is_empty() => &self.batch[..],
+            Some(payload) => &payload.0[..],
             None => return Poll::Ready(Ok(0)),
-        });
-        self.payload.take_if(|payload| payload.0.is_empty());
-        if self.batch.is_empty() && self.batch.capacity() > MAX_IDLE_CAPACITY {
-            self.batch = BytesMut::new();
+        };
+        let part = &bytes[..bytes.len().min(max_bytes)];
+        let written = ready!(Pin::new(stream).poll_write(cx, part))?;
+        if written == 0 {
+            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
-        match written {
-            Ok(0) => Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-            written => Poll::Ready(written),
+        match &mut self.payload {
+            Some(payload) if self.batch.is_empty() => payload.0.advance(written),
+            Some(_) | None => self.advance_batch(written),
+        }
+        self.payload.take_if(|payload| payload.0.is_empty());
+        Poll::Ready(Ok(written))
+    }
+
+    fn advance_batch(&mut self, bytes: usize) {
+        self.written_bytes += bytes;
+        self.batch.advance(bytes);
+        if self.batch.is_empty() {
+            // `capacity` no longer counts the bytes before the cursor.
+            if self.written_bytes + self.batch.capacity() > MAX_IDLE_CAPACITY {
+                self.batch = BytesMut::new();
+            }
+            self.written_bytes = 0;
         }
     }
 

@@ -292,6 +292,20 @@ impl RetainedMessages {
         }
     }
 
+    /// Calls `consume` with the value of `topic`, if it has one. As in [`walk`](Self::walk), that runs
+    /// under the lock.
+    pub(super) fn with_value<T>(
+        &self,
+        topic: &TopicName,
+        now: Instant,
+        consume: impl FnOnce(&Arc<Message>) -> T,
+    ) -> Option<T> {
+        let index = self.index.lock();
+        let entry = index.messages.get(topic)?;
+        let is_visible = entry.is_live(now) && !index.withheld.contains(topic);
+        is_visible.then(|| consume(&entry.message))
+    }
+
     /// Writes a change to the journal. `$SYS` topics are skipped, because they describe the
     /// running process and its connections.
     fn persist(

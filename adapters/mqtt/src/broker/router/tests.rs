@@ -12,6 +12,14 @@ pub(super) fn router() -> Router {
     router_with(ShareStrategy::default(), &Arc::default())
 }
 
+/// Returns the limits of a queue that is full at 1,000 messages.
+fn counted_limits() -> QueueLimits {
+    QueueLimits {
+        is_count_limited: true,
+        ..QueueLimits::default()
+    }
+}
+
 pub(super) fn share_settings(
     strategy: ShareStrategy,
     metrics: &Arc<ListenerMetrics>,
@@ -19,7 +27,7 @@ pub(super) fn share_settings(
 ) -> ShareSettings {
     ShareSettings {
         strategy,
-        queue: QueueLimits::default(),
+        queue: counted_limits(),
         metrics: Arc::clone(metrics),
         budget: crate::broker::session::MemoryBudget::new(1 << 30),
         group: "g".into(),
@@ -41,7 +49,7 @@ pub(super) fn router_with(strategy: ShareStrategy, metrics: &Arc<ListenerMetrics
 
 pub(super) fn session(id: &str) -> Arc<Session> {
     let outbound = OutboundQueue::new(
-        QueueLimits::default(),
+        counted_limits(),
         Arc::new(ListenerMetrics::default()),
         crate::broker::session::MemoryBudget::new(1 << 30).queue_reservation(),
         Persister::default(),

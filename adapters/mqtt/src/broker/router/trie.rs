@@ -34,6 +34,15 @@ impl<S: Clone> Trie<S> {
         self.filters
     }
 
+    /// Returns the subscriptions of one session that match `topic`.
+    pub(crate) fn matches_of(&self, topic: &[u8], session: u64) -> Vec<&S> {
+        let mut matches = Vec::new();
+        self.visit(topic, |table| {
+            matches.extend(table.get(&self.hasher, &session))
+        });
+        matches
+    }
+
     /// Inserts a subscription and returns the one it replaces.
     pub(crate) fn insert(&mut self, filter: &[u8], session: u64, subscription: S) -> Option<S> {
         let hasher = self.hasher.clone();

@@ -1,8 +1,8 @@
 //! A memory budget for many sessions.
 //!
 //! The per-session limits multiplied by the session limit exceed any machine's memory. Therefore
-//! everything a session buffers beyond its allowance (queued messages, messages waiting for a full
-//! route, a partly read packet) is charged to one budget, and to the [`Account`] of its login.
+//! everything a session queues beyond its allowance is charged to one budget, and to the [`Account`]
+//! of its login.
 //!
 //! The allowance is [`FREE_BYTES`], or [`SMALL_BYTES`] while the login has no memory even for that.
 //! What a session uses of it counts only against the login's memory.
@@ -11,17 +11,12 @@
 //! its last copy. It counts against each login for as long as that login has a copy. Each copy adds
 //! a small fixed cost.
 //!
-//! Queues may use three quarters of the budget; the rest is reserved for reading and replying. A
-//! queue accepts a copy only while it references at most an eighth of the free space. A single slow
-//! client can therefore fill its own queue, whereas many slow clients each get less. A client that
-//! keeps up needs only its free allowance, or space for one large message.
-//!
-//! Large packets that all grow at once would fill the budget before any is complete. Such a packet
-//! is therefore read only while the others leave room for its whole size. The packet that grew last
-//! still has that room, so they do not wait for each other in a circle.
+//! Queues may use three quarters of the budget; the rest is for the buffers of connections. The queue
+//! of a client that reads may grow until it references as much as is free. That of an absent or
+//! stalled client stops at an eighth of the free space, so many of those each get less.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -54,6 +49,19 @@ pub(crate) const fn max_index_bytes(limit: usize) -> usize {
     limit / 2
 }
 
+/// The queue of an absent or stalled client references at most one of this many parts of the free
+/// space.
+const ABSENT_PARTS: usize = 8;
+
+/// Whether a queue is being drained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reader {
+    /// A client is connected and makes progress.
+    Reading,
+    /// The client is offline or has stalled.
+    Absent,
+}
+
 /// The memory budget, as one login uses it.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
@@ -65,13 +73,10 @@ pub(crate) struct MemoryBudget {
 #[derive(Debug)]
 pub(crate) struct SharedBudget {
     pub(super) quota: Arc<Quota>,
-    /// The part of the usage that large packets occupy while they are being received.
-    unfinished: AtomicUsize,
-    /// The received part of the unfinished packets above [`LARGE_BYTES`], as far as
-    /// [`Reservation::admit_packet`] has admitted it.
-    admitted: AtomicUsize,
-    /// The number of such packets that wait for room.
-    waiting: AtomicUsize,
+    /// The bytes that connections have read and not passed on, except those that have a turn.
+    pub(super) input_bytes: AtomicUsize,
+    /// The bytes that connections have encoded and not written.
+    pub(super) output_bytes: AtomicUsize,
     /// The usage of [`max_index_bytes`].
     pub(super) index_bytes: AtomicUsize,
     pressure: Pressure,
@@ -84,9 +89,8 @@ impl SharedBudget {
     pub(crate) fn new(quota: Arc<Quota>, pressure: Pressure) -> Arc<Self> {
         Arc::new(Self {
             quota,
-            unfinished: AtomicUsize::new(0),
-            admitted: AtomicUsize::new(0),
-            waiting: AtomicUsize::new(0),
+            input_bytes: AtomicUsize::new(0),
+            output_bytes: AtomicUsize::new(0),
             index_bytes: AtomicUsize::new(0),
             pressure,
             latest: Mutex::default(),
@@ -110,18 +114,6 @@ impl SharedBudget {
     /// Returns whether usage is above the limit.
     fn is_exceeded(&self) -> bool {
         self.quota.used() > self.quota.limit()
-    }
-
-    /// Returns whether a packet of `total` bytes can be completed while other large packets occupy
-    /// `others` bytes.
-    fn has_room_for_packet(&self, total: usize, others: usize) -> bool {
-        let limit = self.quota.limit();
-        let unfinished = self.unfinished.load(Ordering::Relaxed);
-        let held = self.quota.used().saturating_sub(unfinished);
-        // The other half is for the previous message, which may still wait for a route or a
-        // subscriber. A few bytes of a slow client must not hold back the largest packets.
-        let max_others = (limit / 2).saturating_sub(total).max(limit / 16);
-        others <= max_others && held + others + total <= limit
     }
 }
 
@@ -147,9 +139,6 @@ impl MemoryBudget {
         Reservation {
             budget: Arc::clone(self),
             bytes: 0,
-            unfinished: 0,
-            admitted: 0,
-            is_waiting: false,
             borrowed: 0,
         }
     }
@@ -157,6 +146,14 @@ impl MemoryBudget {
     /// Returns whether the budget is exceeded or memory pressure has stopped reading.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.pressure().stops_reading() || self.shared.is_exceeded()
+    }
+
+    /// Returns whether `bytes` more leave half of the budget free, and fit the login's account.
+    pub(super) fn has_spare(&self, bytes: usize) -> bool {
+        let quota = &self.shared.quota;
+        quota.used() + bytes <= quota.limit() / 2
+            && !self.is_exhausted()
+            && self.account.memory_room(Priority::Essential) >= bytes
     }
 
     /// Changes a charge from `old` to `new` bytes, even above the limit.
@@ -169,15 +166,11 @@ impl MemoryBudget {
         self.account.resize(Resource::Buffers, old, new);
     }
 
-    /// Returns the bytes of the login without its unfinished packets, and how many it may add to
-    /// them within `limit`.
+    /// Returns the bytes of the login, and how many it may add to them within `limit`.
     pub(super) fn login_room(&self, limit: usize) -> (usize, Option<usize>) {
         let quota = &self.shared.quota;
-        let uploads = self.account.held(Resource::Uploads);
-        let own = self.account.held(Resource::Buffers).saturating_sub(uploads);
-        let unfinished = self.shared.unfinished.load(Ordering::Relaxed);
-        let used = quota.used().saturating_sub(unfinished);
-        (own, quota.login_room(own, used, limit))
+        let own = self.account.held(Resource::Buffers);
+        (own, quota.login_room(own, quota.used(), limit))
     }
 
     /// Returns the part of the budget that queues may use.
@@ -190,14 +183,15 @@ impl MemoryBudget {
         }
     }
 
-    /// Tries to reserve a copy for a queue that would then reference `referenced` bytes.
+    /// Tries to reserve a copy for a queue that would then reference `referenced` bytes. That is 0
+    /// for a queue's only message, which may take all the room.
     /// [`PayloadCharge::acquire`] charges the login for the payload.
     pub(super) fn reserve(
         &self,
         overhead: usize,
         payload: NewBytes,
         referenced: usize,
-        is_only_message: bool,
+        reader: Reader,
     ) -> bool {
         let shared = &self.shared;
         let limit = self.queue_limit();
@@ -206,10 +200,10 @@ impl MemoryBudget {
         let login_limit = limit + payload.in_account - payload.in_budget;
         // A login that holds next to nothing may take the largest message that fits the budget.
         let (own, room) = self.login_room(login_limit);
-        let priority = if is_only_message {
-            Priority::Essential
-        } else {
-            Priority::Normal
+        let (priority, parts) = match reader {
+            Reader::Reading => (Priority::Essential, 1),
+            Reader::Absent if referenced == 0 => (Priority::Essential, 1),
+            Reader::Absent => (Priority::Normal, ABSENT_PARTS),
         };
         let growth = overhead + payload.in_account;
         if own >= FREE_BYTES && !self.account.admit_memory(Claim::Delivery, growth, priority) {
@@ -219,19 +213,15 @@ impl MemoryBudget {
             if room < own / 4 {
                 self.account.report_shortage(Resource::Buffers);
             }
-            // A sixth of the login's room is an eighth of the free space while it holds little.
-            if !self.account.admit(Resource::Buffers, growth, room)
-                || (!is_only_message && referenced > room / 6)
-            {
+            // The login's room is three quarters of the free space while it holds little.
+            let share = room.min(room / 3 * 4 / parts);
+            if !self.account.admit(Resource::Buffers, growth, room) || referenced > share {
                 return false;
             }
         }
-        // Unfinished packets must not make queues drop messages. If they exceed the rest of the
-        // budget, their connections are paused and then closed.
-        let unfinished = shared.unfinished.load(Ordering::Relaxed);
         let is_added = shared.quota.add_if(extra, |used| {
-            let free = limit.saturating_sub(used.saturating_sub(unfinished));
-            extra <= free && (is_only_message || referenced <= free / 8)
+            let free = limit.saturating_sub(used);
+            extra <= free && referenced <= free / parts
         });
         if is_added {
             self.account.resize(Resource::Buffers, 0, overhead);
@@ -245,90 +235,11 @@ impl MemoryBudget {
 pub(crate) struct Reservation {
     pub(super) budget: Arc<MemoryBudget>,
     pub(super) bytes: usize,
-    /// The part of `bytes` that belongs to a large packet that is being received.
-    unfinished: usize,
-    /// This owner's part of the budget's `admitted`.
-    admitted: usize,
-    is_waiting: bool,
     /// What the login is charged for the allowance. It is 0 if that is [`SMALL_BYTES`].
     borrowed: u16,
 }
 
 impl Reservation {
-    /// Returns the account of the owner's login.
-    pub(crate) fn account(&self) -> &Arc<Account> {
-        self.budget.account()
-    }
-
-    /// Returns whether no bytes are in use, not even within the allowance.
-    pub(crate) const fn is_unused(&self) -> bool {
-        self.bytes == 0
-    }
-
-    /// Records how many of the bytes in use belong to a large packet that is being received.
-    pub(crate) fn set_unfinished(&mut self, bytes: usize) {
-        let bytes = self.charge(bytes);
-        if bytes != self.unfinished {
-            let total = &self.budget.shared.unfinished;
-            let old = self.unfinished;
-            total.fetch_add(bytes, Ordering::Relaxed);
-            total.fetch_sub(old, Ordering::Relaxed);
-            self.budget.account.resize(Resource::Uploads, old, bytes);
-            self.unfinished = bytes;
-        }
-    }
-
-    /// Decides whether the rest of a packet of `total` bytes, of which `received` are buffered, has
-    /// to [wait](Self::is_waiting). Call it after every read, and with zeros if there is no packet.
-    pub(crate) fn admit_packet(&mut self, received: usize, total: usize) {
-        let budget = &self.budget.shared;
-        // A packet above the limit would wait forever.
-        let takes_turns = total > LARGE_BYTES && total <= budget.quota.limit();
-        let wanted = if takes_turns { received } else { 0 };
-        if wanted < self.admitted {
-            // The packet has ended. The start of the next one needs room of its own.
-            budget.admitted.fetch_sub(self.admitted, Ordering::Relaxed);
-            self.admitted = 0;
-        }
-        let mut is_waiting = false;
-        // A client that has stopped sending does not wait, so no other client is closed for it.
-        if wanted > self.admitted {
-            // The check and the growth are one step, or two packets could take each other's room.
-            let grow = |all: usize| {
-                let others = all.saturating_sub(self.admitted);
-                let has_room = budget.has_room_for_packet(total, others);
-                has_room.then_some(others + wanted)
-            };
-            let admitted = &budget.admitted;
-            match admitted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow) {
-                Ok(_) => self.admitted = wanted,
-                Err(_) => is_waiting = true,
-            }
-        }
-        if is_waiting && !self.is_waiting {
-            budget.waiting.fetch_add(1, Ordering::Relaxed);
-        } else if !is_waiting && self.is_waiting {
-            budget.waiting.fetch_sub(1, Ordering::Relaxed);
-        }
-        self.is_waiting = is_waiting;
-    }
-
-    /// Returns whether this owner's unfinished packet must not be read until there is room for it.
-    pub(crate) const fn is_waiting(&self) -> bool {
-        self.is_waiting
-    }
-
-    /// Returns whether this owner's unfinished packet occupies memory that other clients need.
-    pub(crate) fn crowds_out_others(&self) -> bool {
-        let budget = &self.budget.shared;
-        let total = budget.unfinished.load(Ordering::Relaxed);
-        budget.is_exceeded()
-            || self.exceeds_login_share()
-            || (self.admitted > 0 && budget.waiting.load(Ordering::Relaxed) > 0)
-            || total.saturating_sub(self.unfinished) > budget.quota.limit() / 4
-            || (budget.pressure.refuses_sessions() && self.unfinished > LARGE_BYTES)
-    }
-
     /// Records the bytes in use, even above the limit. Check [`is_starved`](Self::is_starved)
     /// afterwards.
     pub(crate) fn set(&mut self, bytes: usize) {
@@ -374,7 +285,7 @@ impl Reservation {
     }
 
     /// Returns the bytes that are not charged.
-    pub(crate) const fn allowance(&self) -> usize {
+    pub(super) const fn allowance(&self) -> usize {
         if self.borrowed > 0 {
             FREE_BYTES
         } else {
@@ -386,37 +297,32 @@ impl Reservation {
         bytes.saturating_sub(self.allowance())
     }
 
+    /// Records the bytes in use if they fit the allowance, or while half of the budget stays free.
+    /// Returns whether it did.
+    pub(super) fn try_set_spare(&mut self, bytes: usize) -> bool {
+        let growth = bytes.saturating_sub(self.bytes);
+        let fits = bytes <= self.allowance() || self.budget.has_spare(growth);
+        if fits {
+            self.set(bytes);
+        }
+        fits
+    }
+
     /// Returns whether this owner is above its allowance while the budget is exhausted, or while
     /// its login has used its share.
     pub(crate) fn is_starved(&self) -> bool {
         self.is_charged() && (self.budget.is_exhausted() || self.exceeds_login_share())
     }
 
-    /// Returns whether the other owners of the login have used its share. This one does not count,
-    /// so that a single client can always finish its packet.
+    /// Returns whether the other owners of the login have used its share. This one does not count.
     fn exceeds_login_share(&self) -> bool {
         let budget = &self.budget;
-        let quota = &budget.shared.quota;
-        let max = quota.limit();
-        let (others, room, resource) = if self.unfinished > 0 {
-            let own = budget.account.held(Resource::Uploads);
-            let others = own.saturating_sub(self.unfinished);
-            let used = quota.used().saturating_sub(self.unfinished);
-            (
-                others,
-                quota.login_room(others, used, max),
-                Resource::Uploads,
-            )
-        } else {
-            // Buffers must leave room for the queues of other logins.
-            let (own, room) = budget.login_room(max - max / 4);
-            let others = own.saturating_sub(self.charge(self.bytes));
-            (others, room, Resource::Buffers)
-        };
-        // Full queues must not keep a login from reading.
+        let max = budget.shared.quota.limit();
+        let (own, room) = budget.login_room(max - max / 4);
+        let others = own.saturating_sub(self.charge(self.bytes));
         let is_exceeded = room == Some(0) && others > max / 8;
         if is_exceeded {
-            budget.account.record_refusal(resource);
+            budget.account.record_refusal(Resource::Buffers);
         }
         is_exceeded
     }
@@ -429,8 +335,6 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.admit_packet(0, 0);
-        self.set_unfinished(0);
         self.set(0);
     }
 }
@@ -548,28 +452,21 @@ mod tests {
     }
 
     #[test]
-    fn only_a_packet_that_grows_waits_for_its_turn() {
-        let budget = MemoryBudget::new(4096 * KIB);
-        let mut silent = budget.reservation();
-        let mut slow = budget.reservation();
-        silent.admit_packet(20 * KIB, 2000 * KIB);
-        slow.admit_packet(1000 * KIB, 2000 * KIB);
-        silent.admit_packet(20 * KIB, 2000 * KIB);
-        assert!(!silent.is_waiting() && !slow.crowds_out_others());
-        silent.admit_packet(21 * KIB, 2000 * KIB);
-        assert!(silent.is_waiting() && slow.crowds_out_others());
-    }
-
-    #[test]
-    fn start_of_the_next_packet_does_not_take_the_room_of_one_that_waits() {
-        let budget = MemoryBudget::new(4096 * KIB);
-        let [mut small, mut first, mut second] = [(); 3].map(|()| budget.reservation());
-        small.admit_packet(250 * KIB, 1100 * KIB);
-        first.admit_packet(300 * KIB, 1795 * KIB);
-        second.admit_packet(1024 * KIB, 1025 * KIB);
-        second.admit_packet(60 * KIB, 2000 * KIB);
-        first.admit_packet(301 * KIB, 1795 * KIB);
-        assert!(second.is_waiting() && !first.is_waiting());
+    fn queue_of_a_reader_takes_6_mib_of_the_budget_of_a_small_container() {
+        for cost in [300, 38 * KIB, 1000 * KIB] {
+            let [thief, office] = two_logins_with(32 * KIB * KIB, 64 * KIB * KIB);
+            let fill = |queue: &mut QueueReservation, reader| {
+                Vec::from_iter(std::iter::from_fn(|| {
+                    queue.try_reserve(&message(cost), reader)
+                }))
+            };
+            let mut absent = thief.queue_reservation();
+            let _backlog = fill(&mut absent, Reader::Absent);
+            let mut reading = office.queue_reservation();
+            let _burst = fill(&mut reading, Reader::Reading);
+            assert!(absent.referenced < 3 * KIB * KIB, "{}", absent.referenced);
+            assert!(reading.referenced > 6 * KIB * KIB, "{}", reading.referenced);
+        }
     }
 
     #[test]
@@ -577,7 +474,7 @@ mod tests {
         let budget = MemoryBudget::new(4096 * KIB);
         let small = message(KIB);
         let fill = |queue: &mut QueueReservation| {
-            while queue.try_reserve(&small).is_some() {}
+            while queue.try_reserve(&small, Reader::Absent).is_some() {}
             queue.referenced
         };
         let mut slow: Vec<_> = (0..1000).map(|_| budget.queue_reservation()).collect();
@@ -590,7 +487,9 @@ mod tests {
         drop(slow);
         assert_eq!(budget.shared.quota.used(), 0);
         let largest = message(3071 * KIB);
-        let reserved = budget.queue_reservation().try_reserve(&largest);
+        let reserved = budget
+            .queue_reservation()
+            .try_reserve(&largest, Reader::Absent);
         assert!(
             reserved.is_some(),
             "a single message may use the queues' whole share"
@@ -598,19 +497,28 @@ mod tests {
         assert!(
             budget
                 .queue_reservation()
-                .try_reserve(&message(64 * KIB))
+                .try_reserve(&message(64 * KIB), Reader::Absent)
                 .is_none()
         );
-        assert!(budget.queue_reservation().try_reserve(&small).is_some());
+        assert!(
+            budget
+                .queue_reservation()
+                .try_reserve(&small, Reader::Absent)
+                .is_some()
+        );
     }
 
     /// Returns the budgets of two logins that share 4 MiB, and as much memory for sessions.
     fn two_logins() -> [Arc<MemoryBudget>; 2] {
+        two_logins_with(4096 * KIB, 4096 * KIB)
+    }
+
+    fn two_logins_with(budget: usize, memory: usize) -> [Arc<MemoryBudget>; 2] {
         let quota = Arc::<Quota>::default();
-        quota.set_limit(4096 * KIB, true);
+        quota.set_limit(budget, true);
         let shared = SharedBudget::new(quota, Pressure::default());
         let accounts = Arc::<weida_engine::access::account::Accounts>::default();
-        accounts.set_max_memory(4096 * KIB);
+        accounts.set_max_memory(memory);
         let account = |name| accounts.get(&weida_engine::Principal::user(name));
         ["thief", "device"].map(|name| shared.for_login(account(name)))
     }
@@ -621,13 +529,23 @@ mod tests {
         let small = message(KIB);
         let mut queues: Vec<_> = (0..1000).map(|_| thief.queue_reservation()).collect();
         for queue in &mut queues {
-            while queue.try_reserve(&small).is_some() {}
+            while queue.try_reserve(&small, Reader::Absent).is_some() {}
         }
         let total: usize = queues.iter().map(|queue| queue.referenced).sum();
         assert!(total < 6000 * KIB, "{total}");
         let command = message(500 * KIB);
-        assert!(thief.queue_reservation().try_reserve(&command).is_none());
-        assert!(device.queue_reservation().try_reserve(&command).is_some());
+        assert!(
+            thief
+                .queue_reservation()
+                .try_reserve(&command, Reader::Absent)
+                .is_none()
+        );
+        assert!(
+            device
+                .queue_reservation()
+                .try_reserve(&command, Reader::Absent)
+                .is_some()
+        );
         drop(queues);
         let held = [Resource::Memory, Resource::Buffers].map(|kind| thief.account.held(kind));
         assert_eq!(held, [0, 0]);
@@ -639,8 +557,15 @@ mod tests {
         let mut pinned = Vec::new();
         for _ in 0..100 {
             let message = message(100 * KIB);
-            let _delivered = device.queue_reservation().try_reserve(&message).unwrap();
-            pinned.extend(thief.queue_reservation().try_reserve(&message));
+            let _delivered = device
+                .queue_reservation()
+                .try_reserve(&message, Reader::Absent)
+                .unwrap();
+            pinned.extend(
+                thief
+                    .queue_reservation()
+                    .try_reserve(&message, Reader::Absent),
+            );
         }
         let held = || [&thief, &device].map(|login| login.account.held(Resource::Buffers));
         assert_eq!(held(), [2300 * KIB, 0]);
@@ -650,26 +575,11 @@ mod tests {
     }
 
     #[test]
-    fn small_unfinished_packets_of_one_login_starve_only_that_login() {
-        let [thief, device] = two_logins();
-        let upload = |budget: &Arc<MemoryBudget>, bytes| {
-            let mut buffer = budget.reservation();
-            buffer.set(bytes);
-            buffer.set_unfinished(bytes);
-            buffer
-        };
-        let uploads = (0..1000).map(|_| upload(&thief, FREE_BYTES));
-        let uploads: Vec<_> = uploads.take_while(|buffer| !buffer.is_starved()).collect();
-        assert!((350..450).contains(&uploads.len()), "{}", uploads.len());
-        assert!(!upload(&device, 500 * KIB).is_starved());
-    }
-
-    #[test]
     fn shared_payload_is_charged_once() {
         let budget = MemoryBudget::new(4096 * KIB);
         let large = message(KIB * KIB);
         let mut queues: Vec<_> = (0..1000).map(|_| budget.queue_reservation()).collect();
-        let take = |queue: &mut QueueReservation| queue.try_reserve(&large);
+        let take = |queue: &mut QueueReservation| queue.try_reserve(&large, Reader::Absent);
         let mut copies: Vec<_> = queues.iter_mut().filter_map(take).collect();
         assert_eq!(copies.len(), 1000);
         assert_eq!(budget.shared.quota.used(), KIB * KIB);
@@ -683,9 +593,9 @@ mod tests {
         let mut slow = budget.queue_reservation();
         let taken = (0..100).map(|_| {
             let message = message(100 * KIB);
-            let _reserved = fast.try_reserve(&message);
+            let _reserved = fast.try_reserve(&message, Reader::Absent);
             fast.release(&message);
-            slow.try_reserve(&message)
+            slow.try_reserve(&message, Reader::Absent)
         });
         let reserved: Vec<_> = taken.flatten().collect();
         assert!((2..8).contains(&reserved.len()), "{}", reserved.len());

@@ -7,13 +7,14 @@
 mod backlog;
 mod lazy_deque;
 mod lifecycle;
+mod missed;
 mod overflow;
 mod pacing;
 mod room;
 mod routed;
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -22,9 +23,13 @@ use weida_engine::store::ProvisionalTime;
 use self::backlog::Backlog;
 pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
 use self::lazy_deque::LazyDeque;
+use self::missed::{MissedRetained, RetainedVersion};
+pub(super) use self::pacing::Line;
 use super::blocked::{BlockedCopy, BlockedPublish, BlockedPublishSlot};
 use super::queue_reservation::QueueReservation;
-use super::{InFlightCopy, JournalToken, MessageCopy, Persister, TableKey};
+use super::{
+    InFlightCopy, JournalToken, MessageCopy, PayloadReservation, Persister, Reader, TableKey,
+};
 use crate::codec::{QoS, Version};
 use crate::config::{QueueFull, QueueLimits};
 use crate::metrics::ListenerMetrics;
@@ -34,7 +39,7 @@ const REPORT_EVERY: usize = 64;
 /// The size of queued QoS 0 copies above which senders that can wait add no more. The rest of
 /// `write_buffer` absorbs the bursts of senders that cannot.
 const QOS0_BACKPRESSURE_BYTES: usize = 128 << 10;
-/// An empty QoS 0 queue with room for more copies than this is freed.
+/// An empty queue with room for more copies than this is freed.
 const MAX_IDLE_COPIES: usize = 4096;
 
 /// The limits of the client that is connected to a queue.
@@ -140,6 +145,11 @@ pub(crate) struct OutboundQueue {
     caught_up: Option<CancellationToken>,
     /// Whether the client failed to catch up in time. No publisher pauses for it until it does.
     is_lagging: bool,
+    /// The publishers that wait for memory in this queue.
+    line: Weak<Line>,
+    /// Whether such a wait has timed out. No publisher waits again until the queue is empty.
+    has_waited_out: bool,
+    missed: Option<Box<MissedRetained>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -185,6 +195,9 @@ impl OutboundQueue {
             is_overfull: false,
             caught_up: None,
             is_lagging: false,
+            line: Weak::new(),
+            has_waited_out: false,
+            missed: None,
         }
     }
 
@@ -212,22 +225,55 @@ impl OutboundQueue {
         copy: MessageCopy,
         blocked_slot: Option<&BlockedPublishSlot>,
     ) -> PushResult {
+        self.push_or_return(copy, blocked_slot, false)
+            .unwrap_or(PushResult::DROPPED)
+    }
+
+    /// Like [`push`](Self::push), but returns the copy if its publisher should wait for memory.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    pub(super) fn offer(
+        &mut self,
+        copy: MessageCopy,
+        blocked_slot: Option<&BlockedPublishSlot>,
+    ) -> Result<PushResult, MessageCopy> {
+        self.push_or_return(copy, blocked_slot, true)
+    }
+
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    fn push_or_return(
+        &mut self,
+        copy: MessageCopy,
+        blocked_slot: Option<&BlockedPublishSlot>,
+        can_wait: bool,
+    ) -> Result<PushResult, MessageCopy> {
         match self.client {
-            _ if self.is_closing => return PushResult::DROPPED,
+            _ if self.is_closing => return Ok(PushResult::DROPPED),
             ClientState::Online => {}
             ClientState::Offline => {
                 if copy.qos == QoS::AtMostOnce && !self.limits.qos0_offline {
                     self.metrics.qos0_offline.add(1);
-                    return PushResult::DROPPED;
+                    return Ok(PushResult::DROPPED);
                 }
             }
-            ClientState::Ended => return PushResult::DROPPED,
+            ClientState::Ended => return Ok(PushResult::DROPPED),
         }
         let (enqueued, commit) = match copy.qos {
-            QoS::AtMostOnce => (self.push_qos0(copy), JournalToken::COMMITTED),
-            QoS::AtLeastOnce | QoS::ExactlyOnce => self.push_qos1_or_2(copy, blocked_slot),
+            QoS::AtMostOnce => (self.push_qos0(copy, can_wait)?, JournalToken::COMMITTED),
+            QoS::AtLeastOnce | QoS::ExactlyOnce => {
+                self.push_qos1_or_2(copy, blocked_slot, can_wait)?
+            }
         };
-        self.pushed(enqueued, commit)
+        Ok(self.pushed(enqueued, commit))
+    }
+
+    /// Reserves memory for a copy, within the share of a queue in this state.
+    fn try_reserve(&mut self, copy: &MessageCopy) -> Option<PayloadReservation> {
+        let reader = if self.is_responsive() {
+            Reader::Reading
+        } else {
+            Reader::Absent
+        };
+        self.reservation.try_reserve(&copy.message, reader)
     }
 
     fn pushed(&mut self, enqueued: EnqueueResult, commit: JournalToken) -> PushResult {
@@ -254,7 +300,7 @@ impl OutboundQueue {
         if !qos0 && !fits {
             return Err(copy);
         }
-        let Some(payload_reservation) = self.reservation.try_reserve(&copy.message) else {
+        let Some(payload_reservation) = self.try_reserve(&copy) else {
             return Err(copy);
         };
         copy.payload_reservation = payload_reservation;
@@ -281,25 +327,33 @@ impl OutboundQueue {
         })
     }
 
-    fn push_qos0(&mut self, mut copy: MessageCopy) -> EnqueueResult {
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    fn push_qos0(
+        &mut self,
+        mut copy: MessageCopy,
+        can_wait: bool,
+    ) -> Result<EnqueueResult, MessageCopy> {
         let bytes = copy.message.cost();
         while !self.fits_qos0(bytes) && self.drop_oldest_qos0() {}
         copy.payload_reservation = loop {
-            if let Some(payload_reservation) = self.reservation.try_reserve(&copy.message) {
+            if let Some(payload_reservation) = self.try_reserve(&copy) {
                 break payload_reservation;
+            }
+            if can_wait && self.is_worth_a_wait(&copy) {
+                return Err(copy);
             }
             if !self.drop_oldest_qos0() {
                 self.record_full();
                 self.metrics.qos0_dropped.add(1);
-                return EnqueueResult::Dropped;
+                return Ok(self.reject(copy));
             }
         };
         self.qos0_bytes += bytes;
         self.qos0.push_back(copy);
         if self.qos0_bytes > self.qos0_backpressure_bytes() {
-            EnqueueResult::Congested
+            Ok(EnqueueResult::Congested)
         } else {
-            EnqueueResult::Queued
+            Ok(EnqueueResult::Queued)
         }
     }
 
@@ -323,14 +377,17 @@ impl OutboundQueue {
         self.reservation.release(&oldest.message);
         self.record_full();
         self.metrics.qos0_dropped.add(1);
+        self.reject(oldest);
         true
     }
 
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
     fn push_qos1_or_2(
         &mut self,
         mut copy: MessageCopy,
         blocked_slot: Option<&BlockedPublishSlot>,
-    ) -> (EnqueueResult, JournalToken) {
+        can_wait: bool,
+    ) -> Result<(EnqueueResult, JournalToken), MessageCopy> {
         let bytes = copy.message.cost();
         let full = self.limits.full;
         let max_bytes = self.unacked_bytes;
@@ -338,9 +395,8 @@ impl OutboundQueue {
             // A full account stays full until the store has deleted the rows, and other queues may
             // have filled it. So a copy may always take the place of those that were dropped for it.
             let replaces_others = self.unacked_bytes + bytes <= max_bytes;
-            let within_limits = self.blocked.is_empty()
-                && self.fits_queue(bytes)
-                && (replaces_others || self.fits_account(bytes));
+            let fits_queue = self.blocked.is_empty() && self.fits_queue(bytes);
+            let within_limits = fits_queue && (replaces_others || self.fits_account(bytes));
             if within_limits && let Some(payload_reservation) = self.reserve_or_spill(&copy) {
                 copy.payload_reservation = payload_reservation;
                 break;
@@ -349,13 +405,16 @@ impl OutboundQueue {
             if self.drop_expired(copy.message.received_at()) {
                 continue;
             }
+            if can_wait && fits_queue && self.is_worth_a_wait(&copy) {
+                return Err(copy);
+            }
             let offline = self.client == ClientState::Offline;
             match full {
                 QueueFull::DropNewest => {
                     self.count_overflow(full);
-                    return (reject(copy), JournalToken::COMMITTED);
+                    return Ok((self.reject(copy), JournalToken::COMMITTED));
                 }
-                QueueFull::Block => return self.block(copy, blocked_slot),
+                QueueFull::Block => return Ok(self.block(copy, blocked_slot)),
                 // Drop QoS 0 copies first if that frees the exhausted resource.
                 QueueFull::DropOldestQos0First
                     if (within_limits || offline) && self.drop_oldest_qos0() => {}
@@ -363,16 +422,19 @@ impl OutboundQueue {
                     self.count_overflow(full);
                     // Copies in flight cannot be evicted.
                     let Some(oldest) = self.unsent.pop() else {
-                        return (reject(copy), JournalToken::COMMITTED);
+                        return Ok((self.reject(copy), JournalToken::COMMITTED));
                     };
+                    if let Some(version) = oldest.retained_version() {
+                        self.miss_version(version);
+                    }
                     self.discard(oldest);
                 }
                 QueueFull::EndSession => {
                     self.count_overflow(full);
-                    reject(copy);
+                    reject_ticket(copy);
                     // Delete the session before another connection can acquire its key.
                     self.is_closing = true;
-                    return (EnqueueResult::EndSession, self.persister.delete_session());
+                    return Ok((EnqueueResult::EndSession, self.persister.delete_session()));
                 }
             }
         }
@@ -384,7 +446,16 @@ impl OutboundQueue {
         } else {
             EnqueueResult::Queued
         };
-        (enqueued, commit)
+        Ok((enqueued, commit))
+    }
+
+    /// Drops a copy for lack of room.
+    fn reject(&mut self, copy: MessageCopy) -> EnqueueResult {
+        if copy.share.is_none() {
+            self.miss(&copy.message);
+        }
+        reject_ticket(copy);
+        EnqueueResult::Dropped
     }
 
     /// Returns whether the queue and its login have room for another copy of this size.
@@ -511,6 +582,9 @@ impl OutboundQueue {
         if self.qos0.capacity() > MAX_IDLE_COPIES {
             self.qos0.free_if_empty();
         }
+        if self.unsent.capacity() > MAX_IDLE_COPIES {
+            self.unsent.shrink();
+        }
         self.check_caught_up();
         self.needs_load()
     }
@@ -607,11 +681,11 @@ impl OutboundQueue {
     }
 }
 
-fn reject(mut copy: MessageCopy) -> EnqueueResult {
+/// Tells the route of a copy, if it has one, that the copy is not delivered.
+fn reject_ticket(mut copy: MessageCopy) {
     if let Some(ticket) = copy.ticket.take() {
         ticket.rejected();
     }
-    EnqueueResult::Dropped
 }
 
 #[cfg(test)]

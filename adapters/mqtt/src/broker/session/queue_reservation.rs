@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use weida_engine::access::account::{Account, Claim, Priority, Resource};
 
 use super::budget::{
-    COPY_BYTES, FREE_BYTES, LARGE_BYTES, MemoryBudget, NewBytes, PayloadReservation, Reservation,
-    SMALL_BYTES, max_index_bytes,
+    COPY_BYTES, FREE_BYTES, LARGE_BYTES, MemoryBudget, NewBytes, PayloadReservation, Reader,
+    Reservation, SMALL_BYTES, max_index_bytes,
 };
 use super::journal::Journal;
 use super::message::Message;
@@ -34,7 +34,11 @@ impl QueueReservation {
     /// Reserves memory for a copy of `message`. Returns `None` if the queue has used its fair
     /// share.
     #[must_use = "dropping this releases the reserved bytes"]
-    pub(crate) fn try_reserve(&mut self, message: &Message) -> Option<PayloadReservation> {
+    pub(crate) fn try_reserve(
+        &mut self,
+        message: &Message,
+        reader: Reader,
+    ) -> Option<PayloadReservation> {
         let referenced = self.referenced + message.cost();
         let (per_copy, content) = split_cost(message);
         let new = self.overhead.bytes + per_copy;
@@ -44,9 +48,11 @@ impl QueueReservation {
         if referenced.max(new) > overhead.allowance() {
             let extra = overhead.charge(new) - overhead.charge(overhead.bytes);
             let budget = &overhead.budget;
-            let is_only_message = self.referenced == 0;
-            let share = overhead.charge(self.referenced + message.cost().min(LARGE_BYTES));
-            let reserve = |payload| budget.reserve(extra, payload, share, is_only_message);
+            let share = match self.referenced {
+                0 => 0,
+                ahead => overhead.charge(ahead + message.cost().min(LARGE_BYTES)),
+            };
+            let reserve = |payload| budget.reserve(extra, payload, share, reader);
             let Some(reserved) = message.charge.acquire(budget, content, reserve) else {
                 self.overhead.repay(self.referenced);
                 return None;
@@ -62,11 +68,8 @@ impl QueueReservation {
     /// Reserves memory beyond the queue's fair share, while half of the budget stays free.
     #[must_use = "dropping this releases the reserved bytes"]
     pub(super) fn try_reserve_spare(&mut self, message: &Message) -> Option<PayloadReservation> {
-        let budget = &self.overhead.budget;
-        let quota = &budget.shared.quota;
-        let is_spare = quota.used() + message.cost() <= quota.limit() / 2 && !budget.is_exhausted();
-        let has_room = budget.account().memory_room(Priority::Essential) >= message.cost();
-        (is_spare && has_room).then(|| self.force_reserve(message))
+        let has_spare = self.overhead.budget.has_spare(message.cost());
+        has_spare.then(|| self.force_reserve(message))
     }
 
     /// Reserves memory for copies that are being read from the store, within the queue's fair share.
@@ -97,6 +100,11 @@ impl QueueReservation {
             reservation.set(bytes);
             reservation
         })
+    }
+
+    /// Returns an empty reservation of the same login.
+    pub(super) fn sibling(&self) -> Reservation {
+        self.overhead.budget.reservation()
     }
 
     pub(super) fn account(&self) -> &Account {

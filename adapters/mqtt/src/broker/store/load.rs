@@ -497,6 +497,7 @@ impl CopyLoader<'_> {
                         content: ContentLocation::Shared(id),
                         expires_at: shared.expires_at,
                         provisional_expiry: shared.provisional_expiry.clone(),
+                        retained: None,
                     };
                     session.copies.push((BacklogEntry::Stored(copy), false));
                     return Ok(true);
@@ -531,6 +532,7 @@ impl CopyLoader<'_> {
                 content: ContentLocation::Inline,
                 expires_at: message.expires_at(),
                 provisional_expiry: message.provisional_expiry(),
+                retained: None,
             };
             session.copies.push((BacklogEntry::Stored(copy), false));
             return Ok(true);

@@ -23,12 +23,15 @@ use super::super::login_watch::LoginWatch;
 use super::super::rate::RateLimiter;
 use super::super::stream::Stream;
 use super::counters::LocalCounters;
+use super::memory::Turns;
 use super::outgoing::OutgoingMessages;
 use super::pacing::Pacing;
 use super::stall::SubscriberProgress;
 use super::{CloseReason, ConnectionDriver, UnackedPublishes};
 use crate::broker::io::{ReadBuffer, WriteBuffer};
-use crate::broker::session::{CommitWaiter, ConnectionHandle, ReceiverLimits, WakeList};
+use crate::broker::session::{
+    BufferCharge, CommitWaiter, ConnectionHandle, ReceiverLimits, WakeList,
+};
 use crate::routes::listener::SessionIngress;
 use crate::state::Connection;
 
@@ -113,7 +116,7 @@ impl IdleConnection {
             outgoing: OutgoingMessages::new(&session),
             acks: UnackedPublishes::new(&session, &server.metrics),
             waiter: CommitWaiter::new(server.sessions.journal()),
-            share: session.budget().reservation(),
+            buffers: BufferCharge::new(session.budget()),
             server,
             session,
             read: ReadBuffer::new(),
@@ -132,8 +135,7 @@ impl IdleConnection {
             withheld_since: None,
             stalled_since: None,
             should_yield: false,
-            unfinished: None,
-            turn: None,
+            turns: Turns::default(),
             is_over_budget: false,
             has_backlog: false,
         }

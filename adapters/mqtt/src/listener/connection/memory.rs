@@ -1,165 +1,183 @@
-//! Charges a connection's buffers to the memory budget, and keeps unfinished packets from
-//! occupying it.
+//! Charges a connection's buffers, and decides how much it may read.
+//!
+//! A packet of more than 16 KiB is read only in its turn, which it shares with the large messages of
+//! all listeners. The turn lasts until the routes and subscribers have taken the message.
 
+use std::collections::VecDeque;
+use std::io;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::info;
-use weida_engine::access::account::Turn;
+use weida_engine::access::account::{Priority, Upload};
 
-use super::{BATCH_BYTES, BUDGET_POLL_INTERVAL, CloseReason, ConnectionDriver};
-use crate::broker::session::{FREE_BYTES, SMALL_BYTES};
+use super::{BATCH_BYTES, CloseReason, ConnectionDriver};
+use crate::broker::io::MIN_READ_BYTES;
+use crate::broker::session::{BufferSizes, FREE_BYTES, SMALL_BYTES};
 use crate::codec::{ReasonCode, pending_packet_bytes, pending_topic};
 use crate::metrics::CloseCause;
 
 /// Memory charged for each unacknowledged publish of the client.
 const EXCHANGE_BYTES: usize = 16;
-/// Granularity of the memory accounting for a connection's buffers.
-const ACCOUNTING_STEP_BYTES: usize = 8 << 10;
-/// An unfinished packet is stalled if it takes longer than this to grow by a [`MIN_GROWTH`]th.
-const STALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The required rate is proportional to the memory that the packet occupies, so a trickle of bytes
-/// does not keep a large one alive.
-const MIN_GROWTH: usize = 64;
-/// The longest time that a large packet waits for room. Offline sessions can occupy it forever, and
-/// a connection that is not read does not notice that its client is gone.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(600);
+/// While memory is scarce, reading pauses if more than this many bytes wait for full routes.
+const MAX_SCARCE_BACKLOG_BYTES: usize = 4 << 10;
+/// How often a packet below the minimum rate checks whether others need its memory.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The progress of a packet of which more bytes than the allowance have been read.
-#[derive(Debug)]
-pub(super) struct UnfinishedPacket {
-    /// The buffered bytes when the packet last made progress.
-    bytes: usize,
-    since: Instant,
-    /// When the packet began to wait for room.
-    waiting_since: Option<Instant>,
+/// The turns of one connection. Most connections never need one and allocate nothing.
+#[derive(Debug, Default)]
+pub(super) struct Turns {
+    /// The packet that is being received.
+    current: Option<Box<LargePacket>>,
+    /// Those of complete messages that still wait for a route or a subscriber, oldest first.
+    finished: VecDeque<Upload>,
+    /// Whether the decoder was told to discard the payload of the incomplete packet.
+    is_denied: bool,
 }
 
-impl UnfinishedPacket {
-    /// Returns when the driver has to check the packet again.
-    pub(super) fn deadline(&self, now: Instant) -> Instant {
-        (self.since + STALL_TIMEOUT).max(now + BUDGET_POLL_INTERVAL)
+#[derive(Debug)]
+struct LargePacket {
+    upload: Upload,
+    /// The buffered bytes at the last pass.
+    received: usize,
+}
+
+impl Turns {
+    /// Records that a packet has been decoded.
+    pub(super) fn finish_packet(&mut self) {
+        self.is_denied = false;
+        if let Some(packet) = self.current.take() {
+            self.finished.push_back(packet.upload);
+        }
+    }
+
+    /// Returns whether a packet waits for its turn.
+    pub(super) fn is_waiting(&self) -> bool {
+        let packet = self.current.as_ref();
+        packet.is_some_and(|packet| packet.upload.deadline().is_none())
+    }
+
+    /// Returns when the driver has to check the rate of the packet.
+    pub(super) fn deadline(&self, now: Instant) -> Option<Instant> {
+        let deadline = self.current.as_ref()?.upload.deadline()?;
+        Some(deadline.max(now + CHECK_INTERVAL))
+    }
+
+    /// Ends the turns of the messages that no longer wait, if `waiting` bytes still do. Returns how
+    /// many of those have a turn.
+    fn release(&mut self, waiting: usize) -> usize {
+        let mut reserved: usize = self.finished.iter().map(Upload::bytes).sum();
+        // A waiting message is a little smaller than its packet, so the sizes cannot be compared
+        // exactly.
+        while reserved > 2 * waiting
+            && let Some(oldest) = self.finished.pop_front()
+        {
+            reserved -= oldest.bytes();
+        }
+        reserved.min(waiting)
     }
 }
 
 impl ConnectionDriver {
-    /// Charges this connection's buffers to the memory budget, and pauses reading while it is
-    /// exhausted or has no room for the rest of a large packet. Connections with small buffers are
-    /// never affected.
-    pub(super) fn charge_budget(&mut self) -> Result<(), CloseReason> {
+    /// Reads once, as much as the memory allows.
+    pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let max_packet_bytes = match &self.turns.current {
+            Some(packet) => packet.upload.bytes(),
+            None if self.read.is_small() || self.buffers.may_read_ahead() => {
+                return self.read.poll_fill(&mut self.stream, cx);
+            }
+            None => self.max_bytes_without_turn(),
+        };
+        self.read
+            .poll_fill_packet(&mut self.stream, cx, max_packet_bytes)
+    }
+
+    fn max_bytes_without_turn(&self) -> usize {
+        if self.buffers.account().memory_room(Priority::Essential) > 0 {
+            FREE_BYTES
+        } else {
+            MIN_READ_BYTES
+        }
+    }
+
+    /// Charges this connection's buffers, and pauses reading while there is no memory for more.
+    /// Connections with small buffers are never paused.
+    pub(super) fn charge_budget(&mut self, cx: &Context<'_>) -> Result<(), CloseReason> {
         let aliases = self.connection.alias_bytes().saturating_sub(SMALL_BYTES);
         if aliases > 0 && !self.session.charge_aliases(aliases) {
-            return Err(CloseReason::with_code(
-                CloseCause::Limit,
-                ReasonCode::QuotaExceeded,
-            ));
+            return Err(out_of_memory());
         }
+        let waiting = self.handler.backlog_bytes() + self.pacing.held_bytes();
+        let mut uploads = self.turns.release(waiting);
+        self.is_over_budget = waiting > MAX_SCARCE_BACKLOG_BYTES && !self.buffers.may_read_ahead();
         self.read.shrink();
         let read = self.read.bytes.len();
-        let in_transport = match self.stalled_since {
-            Some(_) => self.stream.max_unsent_bytes(),
-            None => 0,
-        };
-        let buffered = read
-            + in_transport
-            + self.write.copied_bytes()
-            + self.handler.backlog_bytes()
-            + self.connection.unacknowledged() * EXCHANGE_BYTES;
-        // The last pass that found the buffers empty has released everything, and ended any pause.
-        if buffered == 0 && self.share.is_unused() {
-            return Ok(());
+        if read >= MIN_READ_BYTES && !self.has_buffered_input {
+            self.update_turn(cx)?;
         }
-        // Rounded, so that the shared counter does not change with every packet.
-        let step = if buffered > FREE_BYTES {
-            ACCOUNTING_STEP_BYTES
-        } else {
-            SMALL_BYTES
-        };
-        self.share.set(buffered.next_multiple_of(step));
-        let is_unfinished = read > self.share.allowance() && !self.has_buffered_input;
-        self.share
-            .set_unfinished(if is_unfinished { read } else { 0 });
-        let total = if is_unfinished {
-            pending_packet_bytes(&self.read.bytes).unwrap_or(0)
-        } else {
-            0
-        };
-        let is_waiting = !self.admit_packet(read, total);
-        // A pause that the client did not cause must not count as a stall. But if the budget stays
-        // exhausted, the unfinished packets themselves may occupy it.
-        let was_over_budget = std::mem::take(&mut self.is_over_budget);
-        let is_starved = self.share.is_starved();
-        let is_held_back = if is_starved {
-            self.is_paused() || !was_over_budget
-        } else {
-            self.is_paused() || is_waiting
-        };
-        self.is_over_budget = is_starved || is_waiting;
-        if !is_unfinished {
-            self.unfinished = None;
-            return Ok(());
+        if self.turns.current.is_some() && !self.turns.is_waiting() {
+            uploads += read;
         }
-        let waiting_since = self.check_wait_for_room(is_waiting)?;
-        let previous = self
-            .unfinished
-            .as_ref()
-            .map(|packet| (packet.bytes, packet.since));
-        if let Some((bytes, since)) = previous
-            && !is_held_back
-            && read.saturating_sub(bytes) < bytes / MIN_GROWTH
-        {
-            return if self.now < since + STALL_TIMEOUT {
-                Ok(())
-            } else {
-                self.close_if_memory_is_scarce()
-            };
-        }
-        self.unfinished = Some(UnfinishedPacket {
-            bytes: read,
-            since: self.now,
-            waiting_since,
+        let exchanges = self.connection.unacknowledged() * EXCHANGE_BYTES;
+        self.buffers.set(BufferSizes {
+            input: read + waiting + exchanges - uploads,
+            uploads,
+            output: self.write.copied_bytes(),
         });
-        if previous.is_some_and(|(bytes, _)| bytes > BATCH_BYTES) {
+        Ok(())
+    }
+
+    /// Frees the part of the read buffer that is not in use, before the task waits.
+    pub(super) fn shrink_input(&mut self) {
+        if self.turns.current.is_none() || self.turns.is_waiting() {
+            self.read.shrink_to_fit();
+        }
+    }
+
+    /// Asks for the turn of the incomplete packet if it needs one, and checks its rate.
+    fn update_turn(&mut self, cx: &Context<'_>) -> Result<(), CloseReason> {
+        if self.turns.current.is_none() {
+            self.ask_for_turn()?;
+        }
+        let was_paused = self.is_paused();
+        let Some(packet) = &mut self.turns.current else {
+            return Ok(());
+        };
+        if packet.upload.poll_turn(cx).is_pending() {
+            // A client that blocks in its write does not read meanwhile.
+            self.stalled_since = self.stalled_since.and(Some(self.now));
             return Ok(());
         }
-        self.authorize_unfinished()
+        let received = self.read.bytes.len();
+        let before = std::mem::replace(&mut packet.received, received);
+        let upload = &mut packet.upload;
+        upload.record_progress(received.saturating_sub(before), self.now);
+        if was_paused {
+            upload.record_pause(self.now);
+        }
+        // This pause does count against the packet, because it may itself hold the memory.
+        let pressure = self.session.budget().pressure();
+        self.is_over_budget |= pressure.stops_reading();
+        if upload.is_too_slow(self.now) && (pressure.refuses_sessions() || upload.is_wanted()) {
+            info!(
+                parent: &self.client_handle.span(),
+                bytes = received,
+                "closing connection: an unfinished packet has stalled and memory is scarce"
+            );
+            // Release it now, so that the next stalled connection is closed only if that is necessary.
+            self.turns.current = None;
+            return Err(out_of_memory());
+        }
+        Ok(())
     }
 
-    /// Returns whether the rest of a packet of `total` bytes may be read. That needs room in the
-    /// budget, and either room in the login's account or its turn.
-    fn admit_packet(&mut self, received: usize, total: usize) -> bool {
-        self.share.admit_packet(received, total);
-        // A packet that waits for the budget must not keep the turn from the one that has room.
-        if total == 0 || self.share.is_waiting() || self.share.is_starved() {
-            self.turn = None;
-            return !self.share.is_waiting();
+    /// Queues the incomplete packet for a turn, unless it is small or would be refused anyway.
+    fn ask_for_turn(&mut self) -> Result<(), CloseReason> {
+        let total = pending_packet_bytes(&self.read.bytes).unwrap_or(0);
+        if total <= self.max_bytes_without_turn() {
+            return Ok(());
         }
-        self.share.account().admit_upload(received, &mut self.turn)
-    }
-
-    /// Returns when the unfinished packet began to wait for room, or fails after [`ROOM_TIMEOUT`].
-    fn check_wait_for_room(&self, is_waiting: bool) -> Result<Option<Instant>, CloseReason> {
-        if !is_waiting {
-            return Ok(None);
-        }
-        let packet = self.unfinished.as_ref();
-        let since = packet.and_then(|packet| packet.waiting_since);
-        let since = since.unwrap_or(self.now);
-        if self.now < since + ROOM_TIMEOUT {
-            return Ok(Some(since));
-        }
-        info!(
-            parent: &self.client_handle.span(),
-            "closing connection: no memory has become free for a large packet"
-        );
-        Err(CloseReason::with_code(
-            CloseCause::Limit,
-            ReasonCode::QuotaExceeded,
-        ))
-    }
-
-    /// Avoids buffering a large packet that would be refused anyway.
-    fn authorize_unfinished(&mut self) -> Result<(), CloseReason> {
         let access = self.client_handle.access();
         if access.is_empty() {
             info!(
@@ -171,35 +189,27 @@ impl ConnectionDriver {
                 ReasonCode::NotAuthorized,
             ));
         }
-        if self.read.bytes.len() > BATCH_BYTES
+        let is_denied = total > BATCH_BYTES
             && pending_topic(&self.read.bytes)
-                .is_some_and(|topic| !access.may_publish(&topic) && !access.is_route_reply(&topic))
-        {
+                .is_some_and(|topic| !access.may_publish(&topic) && !access.is_route_reply(&topic));
+        // The decoder keeps a packet whose properties are large too. That one takes a turn after all.
+        if is_denied && !self.turns.is_denied {
+            self.turns.is_denied = true;
             self.connection.discard_payload(BATCH_BYTES);
             self.has_buffered_input = true;
-        }
-        Ok(())
-    }
-
-    /// Closes a connection whose packet has stalled, if other clients need the memory. Waiting
-    /// cannot free it.
-    fn close_if_memory_is_scarce(&mut self) -> Result<(), CloseReason> {
-        let keeps_turn_from_others = self.turn.as_ref().is_some_and(Turn::is_wanted);
-        if !keeps_turn_from_others && !self.share.crowds_out_others() {
             return Ok(());
         }
-        info!(
-            parent: &self.client_handle.span(),
-            bytes = self.read.bytes.len(),
-            "closing connection: an unfinished packet has stalled and memory is scarce"
-        );
-        // Release it now, so that the next stalled connection is closed only if that is necessary.
-        self.admit_packet(0, 0);
-        self.share.set_unfinished(0);
-        self.share.set(0);
-        Err(CloseReason::with_code(
-            CloseCause::Limit,
-            ReasonCode::QuotaExceeded,
-        ))
+        // The payload of a larger packet is discarded as it arrives.
+        let bytes = total.min(self.server.config.max_packet_bytes());
+        let address = self.client_handle.peer_addr().ip();
+        self.turns.current = Some(Box::new(LargePacket {
+            upload: Upload::new(self.buffers.account(), address, bytes),
+            received: self.read.bytes.len(),
+        }));
+        Ok(())
     }
+}
+
+fn out_of_memory() -> CloseReason {
+    CloseReason::with_code(CloseCause::Limit, ReasonCode::QuotaExceeded)
 }

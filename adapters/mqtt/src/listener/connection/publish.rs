@@ -12,7 +12,7 @@ use super::super::acks::PendingAck;
 use super::super::rejection::{ConnectRejection, HexCode};
 use super::qos2::Qos2Arrival;
 use super::{CloseReason, ConnectionDriver};
-use crate::broker::router::{PublishContext, RetainedQuotaExceeded};
+use crate::broker::router::{PublishContext, RetainedQuotaExceeded, Waits};
 use crate::broker::session::message::Message;
 use crate::broker::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 use crate::broker::verdict::{PublishRejection, PublishVerdict};
@@ -248,10 +248,10 @@ impl ConnectionDriver {
         let make_message =
             move || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
         let blocked = BlockedPublishSlot::new();
-        let mut behind = Vec::new();
+        let mut waits = Waits::default();
         let publication = PublishContext {
             origin: Some(origin),
-            behind: self.pacing.may_pause(now).then_some(&mut behind),
+            waits: self.pacing.may_pause(now).then_some(&mut waits),
             blocked_slot: serial.map(|_| &blocked),
             wakes: Some(&mut self.wakes),
             ..PublishContext::default()
@@ -259,8 +259,8 @@ impl ConnectionDriver {
         let router = &self.server.router;
         let delivered = router.publish(topic.as_bytes(), publication, make_message);
         self.should_yield |= delivered.congested;
-        if !behind.is_empty() {
-            self.pacing.pause(behind, now);
+        if !waits.is_empty() {
+            self.pause_for(waits, serial);
         }
         if let Some(serial) = serial {
             self.acks.queue.wait_for_commit(serial, delivered.commit);

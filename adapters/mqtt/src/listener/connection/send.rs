@@ -8,20 +8,17 @@ use std::task::Context;
 
 use tracing::debug;
 
-use super::{BATCH_BYTES, CloseReason, ConnectionDriver};
+use super::{BATCH_BYTES, CloseReason, ConnectionDriver, SMALL_BATCH_BYTES};
 use crate::broker::session::message::seconds_left;
 use crate::broker::session::{InFlightCopy, JournalToken, MessageCopy, PullLimits, StoreHealth};
 use crate::codec::{Ack, Packet, PacketId, PublishRef, QoS, ReasonCode};
 use crate::metrics::{CloseCause, PublishResult};
 use crate::state::{OutboundWindow, SendError};
 
-/// A payload of at least this size is written from the message instead of being copied.
-const SHARED_PAYLOAD_BYTES: usize = 256 << 10;
-
 /// The result of encoding one message.
 enum WriteResult {
     Written,
-    /// Its packet identifier is still in use, or the window is full.
+    /// Its packet identifier is still in use, the window is full, or there is no memory for it.
     Blocked,
     /// It can never be sent to this client.
     Undeliverable,
@@ -38,9 +35,18 @@ enum SendResult<T> {
 
 impl ConnectionDriver {
     /// Encodes messages until the batch or the window is full, or the queue is empty. Messages that
-    /// an earlier connection left in flight go first, in their original order.
-    pub(super) fn encode_outgoing(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
-        while self.write.pending_bytes() < BATCH_BYTES {
+    /// an earlier connection left in flight go first, in their original order. Returns whether the
+    /// batch is full.
+    pub(super) fn encode_outgoing(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+        // Until the socket has taken the last batch, messages stay in the queue, where they share
+        // their memory with other subscribers.
+        if self.stalled_since.is_some() {
+            return Ok(true);
+        }
+        loop {
+            if self.is_batch_full() {
+                return Ok(true);
+            }
             if let Some(entry) = self.next_resend() {
                 if let SendResult::Blocked(entry) = self.resend(entry)? {
                     self.outgoing.resend.push_front(entry);
@@ -63,7 +69,22 @@ impl ConnectionDriver {
                 break;
             }
         }
-        Ok(())
+        Ok(false)
+    }
+
+    /// Returns how many bytes the connection may copy for the socket.
+    pub(super) fn batch_bytes(&self) -> usize {
+        if self.buffers.may_write_ahead() {
+            BATCH_BYTES
+        } else {
+            SMALL_BATCH_BYTES
+        }
+    }
+
+    fn is_batch_full(&self) -> bool {
+        let pending = self.write.pending_bytes();
+        self.write.ends_with_shared_payload()
+            || (pending >= SMALL_BATCH_BYTES && pending >= self.batch_bytes())
     }
 
     /// Takes the next message to resend, if the window has room. This connection's Receive Maximum
@@ -85,7 +106,10 @@ impl ConnectionDriver {
             // New QoS 1 and 2 messages must not overtake the resends. QoS 0 needs no window.
             0
         };
-        let bytes = BATCH_BYTES - self.write.pending_bytes();
+        let bytes = self
+            .batch_bytes()
+            .saturating_sub(self.write.pending_bytes())
+            .max(1);
         let limits = PullLimits { bytes, window };
         // `pull` does not ask for a load while one is in progress, so that one is polled here.
         if self.outgoing.loading.is_some() {
@@ -95,9 +119,14 @@ impl ConnectionDriver {
         let mut outbound = self.session.outbound();
         let needs_load = outbound.pull(limits, &mut self.outgoing.copies);
         let has_room = outbound.take_room_for_routes();
-        // `load_paged_out` takes this lock too.
+        let has_missed = outbound.missed().is_some();
+        // The calls below take this lock too.
         drop(outbound);
 
+        if has_missed {
+            self.has_backlog = true;
+            self.should_yield |= self.server.router.resend_missed(&self.session, self.now);
+        }
         if has_room {
             self.session.notify_routes();
         }
@@ -245,8 +274,17 @@ impl ConnectionDriver {
         // The message may have arrived after this task read the clock. Its expiry must not grow.
         let now = self.now.max(copy.message.received_at());
         let payload = &copy.message.publish().payload;
+        // Properties are copied for each client, however large they are.
+        let header_bytes = copy.message.cost() - payload.len();
+        if header_bytes > SMALL_BATCH_BYTES && !self.buffers.has_output_room() {
+            self.has_backlog = true;
+            return Ok(WriteResult::Blocked);
+        }
+        // A large payload is written from the message, and ends the batch.
+        let is_shared =
+            payload.len() > SMALL_BATCH_BYTES / 2 && payload.len() > self.batch_bytes() / 2;
         let outgoing = PublishRef {
-            header_only: payload.len() >= SHARED_PAYLOAD_BYTES,
+            header_only: is_shared,
             dup,
             qos: copy.qos,
             retain: copy.retain,

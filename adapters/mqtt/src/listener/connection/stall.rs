@@ -53,11 +53,11 @@ impl ConnectionDriver {
         }
         // Possible deadlock: reading is paused because a route is full, while that route waits for
         // acknowledgements that are unread in the socket. Only closing the connection resolves
-        // that. Likewise, a large packet may wait for the memory of the client's own queue.
-        let is_waiting = self.share.is_waiting();
+        // that. A wait for a turn ends by itself.
         let mut in_flight = self.outgoing.in_flight.iter();
-        let unread =
-            self.is_paused() && in_flight.any(|entry| is_waiting || entry.copy.ticket.is_some());
+        let unread = self.is_paused()
+            && !self.turns.is_waiting()
+            && in_flight.any(|entry| entry.copy.ticket.is_some());
         if !unread {
             return None;
         }

@@ -7,7 +7,6 @@ use weida_engine::config::{Count, Size};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry};
 use weida_mqtt::metrics::CloseCause;
-use weida_testkit::wait_for;
 
 use crate::listener::common::{
     Client, ConnectOptions, TestServer, advance_clock, allow, config, password_config,
@@ -148,12 +147,13 @@ async fn large_packet_that_the_acl_denies_is_not_buffered() {
 }
 
 #[tokio::test]
-async fn stalled_packets_do_not_displace_the_messages_of_others() {
+async fn stalled_packets_give_way_to_the_messages_of_others() {
     let mut config = config();
     config.limits.max_held_bytes = Size::new(4 << 20);
     let server = TestServer::with_config(config).await;
     let mut stalled = Vec::new();
-    for number in 0..9 {
+    // Seven such packets are the share of one login.
+    for number in 0..7 {
         let mut client = server.client(&format!("stalled-{number}")).await;
         client.send_raw(&large_packet()[..400 << 10]).await;
         stalled.push(client);
@@ -161,11 +161,14 @@ async fn stalled_packets_do_not_displace_the_messages_of_others() {
     let mut reader = server.client("reader").await;
     let mut writer = server.client("writer").await;
     reader.subscribe("t", QoS::AtLeastOnce).await;
-    writer.publish_acked("t", &vec![0; 300 << 10]).await;
-    assert_eq!(reader.next_message().await.payload.len(), 300 << 10);
-    advance_clock(Duration::from_secs(3)).await;
-    let closed = || server.metrics.closed(CloseCause::Limit).get();
-    wait_for("about a quarter of the budget is left", || closed() == 6).await;
+    writer.send_raw(&large_packet()[..4 << 10]).await;
+    writer.assert_silent_for(Duration::from_millis(200)).await;
+    advance_clock(Duration::from_secs(11)).await;
+    writer.send_raw(&large_packet()[4 << 10..]).await;
+    assert_eq!(writer.puback().await.1, ReasonCode::Success);
+    assert_eq!(reader.next_message().await.payload.len(), 400 << 10);
+    // The message had to wait for a turn, so a stalled packet was closed for it.
+    assert!(server.metrics.closed(CloseCause::Limit).get() > 0);
     writer.ping().await;
 }
 
@@ -209,6 +212,8 @@ async fn stalled_large_packet_is_closed_for_one_that_waits() {
     let mut stalled = server.client("stalled").await;
     send_largest(&mut stalled, 1).await;
     stalled.assert_silent_for(Duration::from_millis(200)).await;
+    advance_clock(Duration::from_secs(11)).await;
+    stalled.assert_silent_for(Duration::from_millis(200)).await;
     let mut waiting = server.client("waiting").await;
     let publish = async {
         send_largest(&mut waiting, 0).await;
@@ -220,7 +225,7 @@ async fn stalled_large_packet_is_closed_for_one_that_waits() {
 }
 
 #[tokio::test]
-async fn large_packet_does_not_wait_forever_for_the_memory_of_an_offline_session() {
+async fn large_packet_does_not_wait_for_the_memory_of_an_offline_session() {
     let mut config = persistent_config();
     config.limits.max_held_bytes = Size::new(3 << 20);
     config.listeners[0].common.max_message_bytes = Some(Size::new(2 << 20));
@@ -233,8 +238,33 @@ async fn large_packet_does_not_wait_forever_for_the_memory_of_an_offline_session
     send_largest(&mut camera, 0).await;
     assert_eq!(camera.puback().await.1, ReasonCode::Success);
 
-    send_largest(&mut camera, LARGEST_BYTES - (17 << 10)).await;
-    camera.assert_silent_for(Duration::from_millis(200)).await;
-    advance_clock(Duration::from_secs(601)).await;
-    assert_eq!(camera.wait_closed().await, Some(ReasonCode::QuotaExceeded));
+    send_largest(&mut camera, 0).await;
+    assert_eq!(camera.puback().await.1, ReasonCode::Success);
+}
+
+#[tokio::test]
+async fn client_is_not_closed_for_the_time_that_it_waits_for_a_turn() {
+    let server = server_for_two_large_messages().await;
+    let mut slow = server.client("slow").await;
+    let mut missing = 1 << 20;
+    send_largest(&mut slow, missing).await;
+    let options = ConnectOptions::v5("waiting").keep_alive(5);
+    let mut waiting = Client::connect(server.addr, options).await;
+    waiting.subscribe("command", QoS::AtLeastOnce).await;
+    send_largest(&mut waiting, LARGEST_BYTES - (4 << 10)).await;
+    // Its acknowledgement can only follow the large packet.
+    let mut office = server.client("office").await;
+    office.publish_acked("command", b"open").await;
+    waiting.next_message().await;
+    for _ in 0..12 {
+        advance_clock(Duration::from_secs(4)).await;
+        slow.send_raw(&[0; 32 << 10]).await;
+        missing -= 32 << 10;
+        waiting.assert_silent_for(Duration::from_millis(20)).await;
+    }
+    slow.send_raw(&vec![0; missing]).await;
+    waiting.send_raw(&vec![0; LARGEST_BYTES - (4 << 10)]).await;
+    for mut client in [slow, waiting] {
+        assert_eq!(client.puback().await.1, ReasonCode::NoMatchingSubscribers);
+    }
 }

@@ -12,7 +12,7 @@ use crate::broker::router::PublishContext;
 use crate::broker::session::message::Message;
 use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
-    JournalToken, MessageCopy, Persister, Session, SharedQueue, Subscription,
+    JournalToken, MessageCopy, Persister, Reader, Session, SharedQueue, Subscription,
 };
 use crate::broker::settlement::{DeliveryTicket, FanOutTracker, QueueOutcome, Recipient};
 use crate::codec::{QoS, TopicFilter};
@@ -273,7 +273,12 @@ impl ShareGroup {
         let idle = members.find(|member| member.is_ready(&copy, Readiness::Now));
         let idle = idle.map(|member| Arc::clone(&member.session));
         let durable = has_durable_member(state);
-        let (queued, commit) = state.queue.push_back(copy, durable);
+        let reader = if state.has_responsive_member() {
+            Reader::Reading
+        } else {
+            Reader::Absent
+        };
+        let (queued, commit) = state.queue.push_back(copy, durable, reader);
         self.has_queued.store(true, Ordering::Release);
         if was_empty {
             // A member may have gained space, and found the queue empty, since the offer above.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use weida_engine::access::account::Priority;
 
 use super::ShareSettings;
-use crate::broker::session::{JournalToken, MessageCopy, Persister, QueueReservation};
+use crate::broker::session::{JournalToken, MessageCopy, Persister, QueueReservation, Reader};
 use crate::config::QueueFull;
 
 #[derive(Debug)]
@@ -85,11 +85,12 @@ impl ShareQueue {
         &mut self,
         mut copy: MessageCopy,
         durable: bool,
+        reader: Reader,
     ) -> (bool, JournalToken) {
         self.is_durable = durable;
         let drops_oldest = self.drops_oldest();
         let old_bytes = self.bytes;
-        while !self.reserve(&mut copy, old_bytes) {
+        while !self.reserve(&mut copy, old_bytes, reader) {
             let oldest = if drops_oldest { self.pop_front() } else { None };
             let Some(oldest) = oldest else {
                 self.evict(copy);
@@ -178,7 +179,7 @@ impl ShareQueue {
 
     fn fits_queue(&self, bytes: usize) -> bool {
         let limits = &self.settings.queue;
-        self.copies.len() < limits.messages
+        (self.copies.len() < limits.messages || !limits.is_count_limited)
             && (self.copies.is_empty() || self.bytes + bytes <= limits.bytes)
     }
 
@@ -213,12 +214,12 @@ impl ShareQueue {
     }
 
     /// Within `old_bytes`, a copy takes the place of dropped ones, and needs no room in the account.
-    fn reserve(&mut self, copy: &mut MessageCopy, old_bytes: usize) -> bool {
+    fn reserve(&mut self, copy: &mut MessageCopy, old_bytes: usize, reader: Reader) -> bool {
         let bytes = copy.message.cost();
         let replaces_others = self.bytes + bytes <= old_bytes;
         let fits = self.fits_queue(bytes) && (replaces_others || self.fits_account(bytes));
         let payload_reservation = if fits {
-            self.reservation.try_reserve(&copy.message)
+            self.reservation.try_reserve(&copy.message, reader)
         } else {
             None
         };

@@ -13,6 +13,7 @@ use weida_engine::{MemoryStore, Store};
 use super::*;
 use crate::broker::router::tests::{publish, router_with, session, share_settings, subscribe};
 use crate::broker::router::{PublishContext, Router, test_message};
+use crate::broker::session::Reader;
 use crate::broker::session::stored_key::QueueId;
 use crate::broker::session::{
     MessageCopy, Persister, PullLimits, ReceiverLimits, return_to_groups,
@@ -289,13 +290,21 @@ async fn recreated_group_leaves_no_stale_rows() {
     let use_queues = async {
         let rows = async || store.scan(Table::Group.all(), 9).await.unwrap().len();
         let mut old = queue();
-        old.push_back(MessageCopy::new(test_message("old"), QOS1), true);
+        old.push_back(
+            MessageCopy::new(test_message("old"), QOS1),
+            true,
+            Reader::Absent,
+        );
         while rows().await == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         for mut queue in [old, queue()] {
             if queue.is_empty() {
-                queue.push_back(MessageCopy::new(test_message("new"), QOS1), true);
+                queue.push_back(
+                    MessageCopy::new(test_message("new"), QOS1),
+                    true,
+                    Reader::Absent,
+                );
             }
             let copy = queue.pop_front().unwrap();
             queue.discard(copy);

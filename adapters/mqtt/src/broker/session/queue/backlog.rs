@@ -10,8 +10,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use weida_engine::store::ProvisionalTime;
 
-use super::MessageCopy;
 use super::lazy_deque::LazyDeque;
+use super::{MessageCopy, RetainedVersion};
 use crate::broker::session::message::ContentLocation;
 
 /// Maximum size of one read from the store, unless a single copy is larger.
@@ -28,6 +28,8 @@ pub(crate) struct StoredCopy {
     pub(crate) expires_at: Option<Instant>,
     /// Overrides `expires_at` for a message that was stored before this boot.
     pub(crate) provisional_expiry: Option<Arc<ProvisionalTime>>,
+    /// Set for a retained message of this run, in case the overflow policy drops the copy.
+    pub(crate) retained: Option<Box<RetainedVersion>>,
 }
 
 impl StoredCopy {
@@ -39,6 +41,7 @@ impl StoredCopy {
             content: copy.message.stored()?,
             expires_at: copy.message.expires_at(),
             provisional_expiry: copy.message.provisional_expiry(),
+            retained: RetainedVersion::of(&copy.message).map(Box::new),
         })
     }
 }
@@ -65,6 +68,15 @@ impl BacklogEntry {
         match self {
             Self::InMemory(copy) => copy.message.provisional_expiry(),
             Self::Stored(copy) => copy.provisional_expiry.clone(),
+        }
+    }
+
+    /// Returns `None` unless the entry is a retained message for the session's own subscription.
+    pub(super) fn retained_version(&self) -> Option<RetainedVersion> {
+        match self {
+            Self::InMemory(copy) if copy.share.is_some() => None,
+            Self::InMemory(copy) => RetainedVersion::of(&copy.message),
+            Self::Stored(copy) => copy.retained.as_deref().cloned(),
         }
     }
 
@@ -98,6 +110,11 @@ impl Backlog {
     /// Returns the backlog and leaves an empty one.
     pub(super) fn take(&mut self) -> Self {
         std::mem::replace(self, Self::new(self.cache))
+    }
+
+    /// Returns the number of entries that fit without an allocation.
+    pub(super) fn capacity(&self) -> usize {
+        self.front.capacity() + self.stored.capacity() + self.back.capacity()
     }
 
     /// Frees the parts that are empty.

@@ -242,6 +242,7 @@ impl OutboundQueue {
         self.qos0_bytes = 0;
         self.update_gauges();
         self.reservation.clear();
+        self.missed = None;
         let mut closed = ClosedQueue {
             reassigned: Vec::new(),
             lost: Vec::new(),

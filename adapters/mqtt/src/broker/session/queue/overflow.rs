@@ -6,12 +6,12 @@ use tokio::time::Instant;
 
 use super::{
     BacklogEntry, BlockedPublish, BlockedPublishSlot, ClientState, EnqueueResult, JournalToken,
-    MessageCopy, OutboundQueue, Persister, reject,
+    MessageCopy, OutboundQueue, Persister, reject_ticket,
 };
 use crate::broker::session::SMALL_BYTES;
 use crate::config::QueueFull;
 
-/// The time between two searches for expired copies in a queue that has grown in the store.
+/// The time between two searches for expired copies in a long queue.
 const LONG_QUEUE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 impl OutboundQueue {
@@ -83,7 +83,7 @@ impl OutboundQueue {
         match entry {
             BacklogEntry::InMemory(copy) => {
                 self.remove(&copy, false);
-                reject(copy);
+                reject_ticket(copy);
             }
             BacklogEntry::Stored(copy) => {
                 self.sub_usage(copy.cost);
@@ -111,7 +111,7 @@ impl OutboundQueue {
         });
         if let Some(blocked_slot) = blocked_slot
             && self.blocked.len() < self.limits.messages
-            && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)
+            && let Some(payload_reservation) = self.try_reserve(&copy)
         {
             copy.payload_reservation = payload_reservation;
             let commit = self.assign_seq(&mut copy);
@@ -121,7 +121,7 @@ impl OutboundQueue {
             (EnqueueResult::Congested, commit)
         } else {
             self.count_overflow(QueueFull::Block);
-            (reject(copy), JournalToken::COMMITTED)
+            (self.reject(copy), JournalToken::COMMITTED)
         }
     }
 

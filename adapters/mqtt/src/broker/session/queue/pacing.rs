@@ -9,12 +9,55 @@
 //!
 //! Publishers pause only while the subscriber is behind. The queue of a lagging subscriber fills up
 //! and overflows.
+//!
+//! Publishers also wait, in a [`Line`], while a subscriber's queue is short but memory is scarce.
 
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
-use super::OutboundQueue;
+use super::{MessageCopy, OutboundQueue};
+use crate::codec::QoS;
+
+/// The publishers that wait for memory in one queue.
+#[derive(Debug, Default)]
+pub(in crate::broker::session) struct Line {
+    /// Held by the first. The others wait for it in the order of their arrival.
+    pub(in crate::broker::session) order: Mutex<()>,
+    /// Notified when copies have left the queue.
+    pub(in crate::broker::session) released: Notify,
+}
 
 impl OutboundQueue {
+    /// Returns whether the publisher of `copy` should wait if there is no memory for it: the client
+    /// reads, and its backlog is below three quarters of its limit.
+    pub(super) fn is_worth_a_wait(&self, copy: &MessageCopy) -> bool {
+        // The publisher's packet identifier is stored at once. After a crash, its resend would count
+        // as a duplicate, although the copy was not stored yet.
+        let must_store_now =
+            copy.message.publish().qos == QoS::ExactlyOnce && self.persister.is_durable();
+        let is_short = !is_above(self.qos0_bytes + self.unacked_bytes, self.limits.bytes, 6);
+        self.is_responsive() && is_short && !self.has_waited_out && !must_store_now
+    }
+
+    /// Returns whether `copy` has to wait behind those of other publishers.
+    pub(in crate::broker::session) fn must_line_up(&self, copy: &MessageCopy) -> bool {
+        self.line.strong_count() > 0 && self.is_worth_a_wait(copy)
+    }
+
+    /// Returns the line of publishers that wait for memory. It exists while one of them does.
+    pub(in crate::broker::session) fn line(&mut self) -> Arc<Line> {
+        let line = self.line.upgrade().unwrap_or_default();
+        self.line = Arc::downgrade(&line);
+        line
+    }
+
+    /// Records that a publisher has waited for memory in vain.
+    pub(in crate::broker::session) const fn mark_waited_out(&mut self) {
+        self.has_waited_out = true;
+    }
+
     /// If the client is behind, returns a token that is cancelled when publishers may continue.
     pub(crate) fn behind(&mut self) -> Option<CancellationToken> {
         let is_behind = self.keeps_up() && (self.is_qos0_above(4) || self.is_unacked_above(4));
@@ -36,6 +79,10 @@ impl OutboundQueue {
     /// The distance from the half-full mark sets how fast a client must be to count as keeping up.
     /// It is smaller for QoS 0, whose buffer is larger.
     pub(super) fn check_caught_up(&mut self) {
+        if let Some(line) = self.line.upgrade() {
+            line.released.notify_one();
+        }
+        self.has_waited_out &= self.qos0_bytes + self.unacked_bytes > 0;
         if self.caught_up.is_some() && !self.is_qos0_above(3) && !self.is_unacked_above(1) {
             self.resume_publishers();
         }

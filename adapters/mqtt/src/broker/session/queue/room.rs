@@ -21,14 +21,14 @@ const MAX_SHARES: u64 = 32;
 
 impl OutboundQueue {
     fn grows_in_store(&self) -> bool {
-        self.limits.grows_in_store && self.persister.is_durable()
+        !self.limits.is_count_limited && self.persister.is_durable()
     }
 
     /// Returns whether a queue of `count` copies may take another one, within its byte limit.
     pub(super) fn may_grow(&self, count: usize) -> bool {
         let is_short = count < self.limits.messages;
         if !self.grows_in_store() {
-            return is_short;
+            return is_short || !self.limits.is_count_limited;
         }
         let is_flowing = count == 0 || (is_short && self.is_responsive());
         (is_short || self.reservation.has_index_room())
@@ -89,7 +89,7 @@ impl OutboundQueue {
     /// Reserves memory for a QoS 1 or 2 copy, and spills other copies if necessary.
     pub(super) fn reserve_or_spill(&mut self, copy: &MessageCopy) -> Option<PayloadReservation> {
         loop {
-            if let Some(reserved) = self.reservation.try_reserve(&copy.message) {
+            if let Some(reserved) = self.try_reserve(copy) {
                 return Some(reserved);
             }
             if !self.spill_one() {

@@ -52,7 +52,7 @@ impl OutboundQueue {
             let reserved = if !admitted {
                 None
             } else if qos0 {
-                self.reservation.try_reserve(&copy.message)
+                self.try_reserve(&copy)
             } else {
                 self.reserve_or_spill(&copy)
             };
@@ -69,7 +69,9 @@ impl OutboundQueue {
             self.record_full();
             tracker.record(QueueOutcome::Full);
             self.is_route_waiting = true;
-            return PushResult::DROPPED;
+            // The route does not retry a retained message.
+            let dropped = self.reject(copy);
+            return self.pushed(dropped, JournalToken::COMMITTED);
         }
         if placement == QueueOutcome::Confirming {
             copy.ticket = Some(tracker.confirmation(recipient, delays));

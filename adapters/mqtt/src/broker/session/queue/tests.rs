@@ -42,6 +42,7 @@ fn pull_topics(outbound: &mut OutboundQueue, window: usize) -> Vec<String> {
 fn overflow_drops_and_counts_the_newest() {
     let limits = QueueLimits {
         messages: 1000,
+        is_count_limited: true,
         ..QueueLimits::default()
     };
     let (mut outbound, metrics) = outbound(limits);
@@ -67,6 +68,7 @@ fn overflow_drops_and_counts_the_newest() {
 fn drop_oldest_spares_in_flight_copies() {
     let limits = QueueLimits {
         messages: 3,
+        is_count_limited: true,
         full: QueueFull::DropOldest,
         ..QueueLimits::default()
     };
@@ -128,6 +130,7 @@ fn exhausted_memory_budget_triggers_the_overflow_policy() {
                 .map(|topic| &topic[..1])
                 .collect()
         };
+        outbound.stall();
         push(&mut outbound, QoS::AtLeastOnce, &long("a"));
         push(&mut outbound, QoS::AtLeastOnce, &long("b"));
         let last = push(&mut outbound, QoS::AtLeastOnce, &long("c"));
@@ -153,7 +156,7 @@ fn exhausted_memory_budget_triggers_the_overflow_policy() {
         };
         let taken = budget
             .queue_reservation()
-            .try_reserve(&Message::new(largest, Instant::now()));
+            .try_reserve(&Message::new(largest, Instant::now()), Reader::Absent);
         assert!(taken.is_some(), "the whole budget was released");
     }
 }
@@ -185,6 +188,7 @@ fn disconnect(outbound: &mut OutboundQueue) {
 fn offline_qos0_is_dropped_or_evicted_first() {
     let mut limits = QueueLimits {
         messages: 3,
+        is_count_limited: true,
         full: QueueFull::DropOldestQos0First,
         ..QueueLimits::default()
     };
@@ -246,6 +250,7 @@ fn in_flight_copies_survive_a_reconnect_in_order() {
 fn exhausted_memory_budget_evicts_qos0_first() {
     let limits = QueueLimits {
         messages: 2,
+        is_count_limited: true,
         full: QueueFull::DropOldestQos0First,
         ..QueueLimits::default()
     };
@@ -260,6 +265,7 @@ fn exhausted_memory_budget_evicts_qos0_first() {
         Persister::default(),
     );
     let long = |initial: &str| format!("{initial}{}", "-".repeat(20_000));
+    outbound.stall();
     push(&mut outbound, QoS::AtMostOnce, &long("x"));
     push(&mut outbound, QoS::AtLeastOnce, &long("a"));
     push(&mut outbound, QoS::AtLeastOnce, &long("b"));
@@ -278,6 +284,7 @@ fn exhausted_memory_budget_evicts_qos0_first() {
 fn blocked_publishers_are_unblocked_in_order() {
     let limits = QueueLimits {
         messages: 2,
+        is_count_limited: true,
         full: QueueFull::Block,
         ..QueueLimits::default()
     };
@@ -319,6 +326,7 @@ fn expired_messages_make_room() {
     use crate::codec::{Publish, TopicName};
     let limits = QueueLimits {
         messages: 3,
+        is_count_limited: true,
         ..QueueLimits::default()
     };
     let (mut outbound, metrics) = outbound(limits);
@@ -407,7 +415,7 @@ fn stored_copy(seq: u64) -> MessageCopy {
 fn long_queue_spills_its_middle_to_the_store() {
     let limits = QueueLimits {
         messages: 300,
-        grows_in_store: false,
+        is_count_limited: true,
         full: QueueFull::DropOldest,
         ..QueueLimits::default()
     };

@@ -1,0 +1,78 @@
+//! A copy that stays with its publisher while memory is short.
+//!
+//! The subscriber reads, and its queue is far from its limit, so it is not at fault. The publisher
+//! gets no acknowledgement and is not read until the copy is queued. Its message stays charged to it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::queue::Line;
+use super::{JournalToken, MessageCopy, Session};
+
+/// How long a publisher waits before the queue's overflow policy applies.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+/// How often the first copy in a line tries again. Other queues may have freed memory.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A copy that waits for memory in a session's queue. Dropping it applies the overflow policy.
+#[derive(Debug)]
+pub(crate) struct HeldCopy {
+    session: Arc<Session>,
+    /// `None` once it is queued.
+    copy: Option<MessageCopy>,
+    line: Arc<Line>,
+}
+
+impl HeldCopy {
+    pub(super) fn new(session: &Arc<Session>, copy: MessageCopy, line: Arc<Line>) -> Self {
+        Self {
+            session: Arc::clone(session),
+            copy: Some(copy),
+            line,
+        }
+    }
+
+    /// Returns the size of the message, which all its copies share.
+    pub(crate) fn message_bytes(&self) -> usize {
+        self.copy.as_ref().map_or(0, |copy| copy.message.cost())
+    }
+
+    /// Queues the copy when there is memory, or applies the overflow policy five seconds after
+    /// `start`. The token commits when the copy is persisted.
+    pub(crate) async fn deliver(mut self, start: Instant) -> JournalToken {
+        if let Ok(commit) = timeout_at(start + MAX_WAIT, self.retry()).await {
+            return commit;
+        }
+        self.session.outbound().mark_waited_out();
+        self.finish()
+    }
+
+    async fn retry(&mut self) -> JournalToken {
+        let _first = self.line.order.lock().await;
+        while let Some(copy) = self.copy.take() {
+            let offered = self.session.outbound().offer(copy, None);
+            match offered {
+                Ok(pushed) => return self.session.wake_for(pushed, None).1,
+                Err(copy) => self.copy = Some(copy),
+            }
+            let released = timeout(RETRY_INTERVAL, self.line.released.notified());
+            let _: Result<(), _> = released.await;
+        }
+        JournalToken::COMMITTED
+    }
+
+    fn finish(&mut self) -> JournalToken {
+        match self.copy.take() {
+            Some(copy) => self.session.enqueue(copy, None, None).1,
+            None => JournalToken::COMMITTED,
+        }
+    }
+}
+
+impl Drop for HeldCopy {
+    fn drop(&mut self) {
+        self.finish();
+    }
+}
