@@ -192,6 +192,27 @@ async fn login_without_room_resumes_its_sessions_and_finishes_large_messages() {
 }
 
 #[tokio::test]
+async fn small_unfinished_packets_of_a_login_without_room_take_turns() {
+    let config = limited(|config| config.limits.session_memory = 4 << 20);
+    let server = TestServer::with_config(config).await;
+    let mut thieves = Vec::new();
+    for id in 0..10 {
+        thieves.push(log_in(&server, "ann", &id.to_string()).await);
+    }
+    let account = server.security.accounts().get(&Principal::user("ann"));
+    let _held = account.charge(Resource::Memory, 3 << 20);
+    let before = account.memory();
+    for thief in &mut thieves {
+        // The start of a PUBLISH of 16,003 bytes.
+        thief.send_hex("30 80 7d 0001 74 00").await;
+        thief.send_raw(&[0; 15_000]).await;
+    }
+    assert_bob_is_served(&server).await;
+    assert_eq!(account.held(Resource::Uploads), 16_003);
+    assert!(account.memory() <= before + 16_003 + 9 * (4 << 10));
+}
+
+#[tokio::test]
 async fn retained_messages_of_one_login_leave_room() {
     type Limit = fn(&mut Config);
     let limits: [(Limit, _, _); 4] = [
