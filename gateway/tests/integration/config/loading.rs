@@ -355,12 +355,12 @@ fn worst_case_memory_is_checked_against_the_machine() {
         load_text(&input, format!("{BASE}[limits]\n{limits}"))
     };
     assert_valid(with("", false));
-    // 512 sessions of 48 KiB, their queues and indexes, and 64 MiB of retained messages.
+    // 512 sessions of 48 KiB, their queues, large packets and indexes, and 64 MiB of retained messages.
     let line = summary(&assert_valid(with(
         "max_sessions = 512\nmax_held_bytes = '64MiB'",
         false,
     )));
-    assert!(line.contains("184 MiB for sessions"), "{line}");
+    assert!(line.contains("248 MiB for sessions"), "{line}");
     assert_eq!(codes(with("max_held_bytes = '900GiB'", false)), ["E071"]);
     assert_valid(with("max_held_bytes = '900GiB'", true));
 }
