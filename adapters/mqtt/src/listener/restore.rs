@@ -150,9 +150,12 @@ impl FilterMemory {
     fn admit(&mut self, server: &ServerContext, session: &Session, filters: &[FilterRow]) -> bool {
         let login = session.account().login().clone();
         let own = self.by_login.entry(login).or_default();
-        let costs = filters
-            .iter()
-            .map(|row| Cost::of_filter(row.filter.as_bytes()).memory);
+        let mut sorted = Vec::from_iter(filters.iter().map(|row| row.filter.as_bytes()));
+        sorted.sort_unstable();
+        let mut previous = None;
+        let costs = sorted
+            .into_iter()
+            .map(|filter| Cost::of_filter(filter, previous.replace(filter)).memory);
         let bytes: usize = costs.sum();
         if bytes
             > room(

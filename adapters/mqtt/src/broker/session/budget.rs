@@ -53,6 +53,10 @@ pub(crate) const fn max_index_bytes(limit: usize) -> usize {
 /// space.
 const ABSENT_PARTS: usize = 8;
 
+/// The bytes that a login without room may still queue for clients that read. Its publishers would
+/// otherwise wait while they hold the same messages.
+const MIN_READER_BYTES: usize = 8 << 20;
+
 /// Whether a queue is being drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reader {
@@ -200,13 +204,15 @@ impl MemoryBudget {
         let login_limit = limit + payload.in_account - payload.in_budget;
         // A login that holds next to nothing may take the largest message that fits the budget.
         let (own, room) = self.login_room(login_limit);
-        let (priority, parts) = match reader {
-            Reader::Reading => (Priority::Essential, 1),
-            Reader::Absent if referenced == 0 => (Priority::Essential, 1),
-            Reader::Absent => (Priority::Normal, ABSENT_PARTS),
-        };
         let growth = overhead + payload.in_account;
-        if own >= FREE_BYTES && !self.account.admit_memory(Claim::Delivery, growth, priority) {
+        let (priority, parts, min_bytes) = match reader {
+            Reader::Reading => (Priority::Essential, 1, MIN_READER_BYTES.min(limit / 3)),
+            Reader::Absent if referenced == 0 => (Priority::Essential, 1, 0),
+            Reader::Absent => (Priority::Normal, ABSENT_PARTS, 0),
+        };
+        if own >= min_bytes.max(FREE_BYTES)
+            && !self.account.admit_memory(Claim::Delivery, growth, priority)
+        {
             return false;
         }
         if let (FREE_BYTES.., Some(room)) = (own, room) {
@@ -455,6 +461,8 @@ mod tests {
     fn queue_of_a_reader_takes_6_mib_of_the_budget_of_a_small_container() {
         for cost in [300, 38 * KIB, 1000 * KIB] {
             let [thief, office] = two_logins_with(32 * KIB * KIB, 64 * KIB * KIB);
+            // The office shares its login with a fleet that has used all its room.
+            let _fleet = office.account.charge(Resource::Memory, 48 * KIB * KIB);
             let fill = |queue: &mut QueueReservation, reader| {
                 Vec::from_iter(std::iter::from_fn(|| {
                     queue.try_reserve(&message(cost), reader)
@@ -465,7 +473,11 @@ mod tests {
             let mut reading = office.queue_reservation();
             let _burst = fill(&mut reading, Reader::Reading);
             assert!(absent.referenced < 3 * KIB * KIB, "{}", absent.referenced);
-            assert!(reading.referenced > 6 * KIB * KIB, "{}", reading.referenced);
+            assert!(
+                reading.referenced >= 6 * KIB * KIB,
+                "{}",
+                reading.referenced
+            );
         }
     }
 

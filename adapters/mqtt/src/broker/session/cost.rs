@@ -1,7 +1,7 @@
 //! Charges a session, its subscriptions, aliases and will to the account of its login.
 //!
-//! The sizes are estimates from above. For example, filters with a common prefix share its nodes in
-//! the trie, but each is charged for all its levels.
+//! The sizes are close estimates from above. Filters with a common prefix share its nodes in the
+//! trie. Each session is charged once for those that it uses, although others may use them too.
 
 use weida_engine::access::account::{Account, Claim, Priority, Resource};
 
@@ -11,7 +11,7 @@ use crate::codec::Will;
 /// The memory of an idle connection and its session, with their allowances.
 const SESSION_BYTES: usize = 4 << 10;
 /// The memory of a subscription beside its text: in the trie, the store's index and a replay.
-const FILTER_BYTES: usize = 448;
+const FILTER_BYTES: usize = 320;
 /// The memory of a node of the trie.
 const LEVEL_BYTES: usize = 176;
 /// The memory of a shared subscription's group.
@@ -65,9 +65,19 @@ impl Cost {
         (cost, priority)
     }
 
-    pub(crate) fn of_filter(filter: &[u8]) -> Self {
-        let levels = filter.split(|byte| *byte == b'/').count();
-        let mut memory = FILTER_BYTES + levels * LEVEL_BYTES + 4 * filter.len();
+    /// Returns the cost of a filter that has `neighbours` before and after it in the sorted filters of
+    /// its session. No other filter has a longer prefix in common with it.
+    pub(crate) fn of_filter<'a>(
+        filter: &[u8],
+        neighbours: impl IntoIterator<Item = &'a [u8]>,
+    ) -> Self {
+        let common_levels = |other: &[u8]| {
+            let common = filter.iter().zip(other).take_while(|(a, b)| a == b);
+            common.filter(|(byte, _)| **byte == b'/').count()
+        };
+        let shared = neighbours.into_iter().map(common_levels).max().unwrap_or(0);
+        let levels = filter.split(|byte| *byte == b'/').count() - shared;
+        let mut memory = FILTER_BYTES + levels * LEVEL_BYTES + 3 * filter.len();
         if filter.starts_with(b"$share/") {
             memory += GROUP_BYTES;
         }
@@ -124,14 +134,16 @@ impl Session {
 
     /// Charges a new subscription.
     pub(crate) fn charge_filter(&self, filter: &[u8]) {
-        self.recharge(Cost::default(), Cost::of_filter(filter));
+        let cost = self.subscriptions().cost_of(filter);
+        self.recharge(Cost::default(), cost);
         self.charges.lock().subscriptions += 1;
         self.account().resize(Resource::Subscriptions, 0, 1);
     }
 
     /// Undoes [`charge_filter`](Self::charge_filter).
     pub(crate) fn refund_filter(&self, filter: &[u8]) {
-        self.recharge(Cost::of_filter(filter), Cost::default());
+        let cost = self.subscriptions().cost_of(filter);
+        self.recharge(cost, Cost::default());
         let count = &mut self.charges.lock().subscriptions;
         if *count > 0 {
             *count -= 1;

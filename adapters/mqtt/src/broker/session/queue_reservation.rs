@@ -128,10 +128,25 @@ impl QueueReservation {
         journal: &dyn Journal,
         priority: Priority,
     ) -> bool {
+        self.may_index(priority) && self.has_store_room(bytes, journal, priority)
+    }
+
+    /// Returns whether the login has the memory to index another stored copy.
+    pub(super) fn may_index(&self, priority: Priority) -> bool {
+        self.account()
+            .admit_memory(Claim::Delivery, INDEX_ENTRY_BYTES, priority)
+    }
+
+    /// Returns whether the login's share of the store has room for a copy whose message costs `bytes`.
+    pub(super) fn has_store_room(
+        &self,
+        bytes: usize,
+        journal: &dyn Journal,
+        priority: Priority,
+    ) -> bool {
         let account = self.account();
         let in_store = account.store_room(|| journal.space(), priority);
-        account.admit_memory(Claim::Delivery, INDEX_ENTRY_BYTES, priority)
-            && account.admit(Resource::Store, bytes + ROW_BYTES, in_store)
+        account.admit(Resource::Store, bytes + ROW_BYTES, in_store)
     }
 
     /// Records the number of index entries, even above the limit.

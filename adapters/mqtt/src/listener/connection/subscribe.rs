@@ -14,7 +14,7 @@ use super::{CloseReason, ConnectionDriver};
 use crate::broker::acl::SubscribeAccess;
 use crate::broker::router::TooManySubscriptions;
 use crate::broker::session;
-use crate::broker::session::{Cost, JournalToken};
+use crate::broker::session::JournalToken;
 use crate::codec::{
     AckProperties, Packet, QoS, ReasonCode, RetainHandling, Suback, Subscribe, SubscribeProperties,
     Subscription, TopicFilter, Unsuback, Unsubscribe,
@@ -203,7 +203,8 @@ impl ConnectionDriver {
         let is_durable = self.session.persister().is_durable();
         let journal = is_durable.then(|| self.session.journal());
         let priority = Priority::of_subscription(self.session.subscriptions().len());
-        Cost::of_filter(filter.as_bytes()).check(account, journal, priority, Priority::Normal)
+        let cost = self.session.subscriptions().cost_of(filter.as_bytes());
+        cost.check(account, journal, priority, Priority::Normal)
     }
 
     pub(super) fn on_unsubscribe(&mut self, unsubscribe: &Unsubscribe) -> Result<(), CloseReason> {

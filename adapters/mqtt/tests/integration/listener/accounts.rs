@@ -73,7 +73,7 @@ async fn assert_bob_is_served(server: &TestServer) {
     assert_eq!(device.next_message().await.payload.len(), 100_000);
 }
 
-/// A limit on subscriptions, and its resource. Each allows one login about 300.
+/// A limit on subscriptions, and its resource. Each allows one login about 670.
 type SubscriptionLimit = (fn(&mut Config), Resource);
 const SUBSCRIPTION_LIMITS: [SubscriptionLimit; 2] = [
     (
@@ -81,7 +81,7 @@ const SUBSCRIPTION_LIMITS: [SubscriptionLimit; 2] = [
         Resource::Memory,
     ),
     (
-        |config| config.limits.max_filters_total = Count::new(400),
+        |config| config.limits.max_filters_total = Count::new(900),
         Resource::Subscriptions,
     ),
 ];
@@ -93,7 +93,7 @@ async fn subscriptions_of_one_login_leave_room_also_after_a_restart() {
         let server = TestServer::with_disk(limited(limit), &disk).await;
         let mut thief = log_in(&server, "ann", "thief").await;
         let count = subscribe_until_refused(&mut thief).await;
-        assert!((290..=300).contains(&count), "{count}");
+        assert!((660..=680).contains(&count), "{count}");
         assert_refused(&server, "ann", resource);
         thief.unsubscribe(&["a/b/c/200"]).await;
         assert_eq!(

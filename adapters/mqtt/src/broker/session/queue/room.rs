@@ -18,6 +18,8 @@ const MAX_FREE_PERCENT: u64 = 30;
 /// The free room is divided among at most this many absent clients, because most of a large fleet
 /// have nothing queued.
 const MAX_SHARES: u64 = 32;
+/// The stored copies that a client that reads may have although its login has no memory.
+const MIN_READER_COPIES: usize = 16;
 
 impl OutboundQueue {
     fn grows_in_store(&self) -> bool {
@@ -48,7 +50,12 @@ impl OutboundQueue {
             Priority::Normal
         };
         let journal = &**self.persister.journal();
-        self.reservation.may_store(bytes, journal, priority)
+        let has_memory = if self.is_responsive() {
+            self.unacked < MIN_READER_COPIES || self.reservation.may_index(Priority::Essential)
+        } else {
+            self.reservation.may_index(priority)
+        };
+        has_memory && self.reservation.has_store_room(bytes, journal, priority)
     }
 
     /// Returns whether the queue has used its share of the store's free room.
