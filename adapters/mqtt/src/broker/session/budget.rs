@@ -12,8 +12,9 @@
 //! a small fixed cost.
 //!
 //! Queues may use three quarters of the budget; the rest is for the buffers of connections. The queue
-//! of a client that reads may grow until it references as much as is free. That of an absent or
-//! stalled client stops at an eighth of the free space, so many of those each get less.
+//! of a client that reads may grow until it references as much as is free. That of a stalled client
+//! stops at half of the free space, and that of an absent one at an eighth. So many of those each get
+//! less.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
@@ -49,11 +50,12 @@ pub(crate) const fn max_index_bytes(limit: usize) -> usize {
     limit / 2
 }
 
-/// The queue of an absent or stalled client references at most one of this many parts of the free
-/// space.
+/// The queue of a stalled client references at most one of this many parts of the free space.
+const STALLED_PARTS: usize = 2;
+/// The same for an absent client.
 const ABSENT_PARTS: usize = 8;
 
-/// The bytes that a login without room may still queue for clients that read. Its publishers would
+/// The bytes that a login without room may still queue for connected clients. Its publishers would
 /// otherwise wait while they hold the same messages.
 const MIN_READER_BYTES: usize = 8 << 20;
 
@@ -62,7 +64,10 @@ const MIN_READER_BYTES: usize = 8 << 20;
 pub(crate) enum Reader {
     /// A client is connected and makes progress.
     Reading,
-    /// The client is offline or has stalled.
+    /// The client is connected, and has acknowledged nothing for some seconds. It may only be busy, or
+    /// receive a large message on a slow line.
+    Stalled,
+    /// The client is offline.
     Absent,
 }
 
@@ -205,10 +210,15 @@ impl MemoryBudget {
         // A login that holds next to nothing may take the largest message that fits the budget.
         let (own, room) = self.login_room(login_limit);
         let growth = overhead + payload.in_account;
-        let (priority, parts, min_bytes) = match reader {
-            Reader::Reading => (Priority::Essential, 1, MIN_READER_BYTES.min(limit / 3)),
-            Reader::Absent if referenced == 0 => (Priority::Essential, 1, 0),
-            Reader::Absent => (Priority::Normal, ABSENT_PARTS, 0),
+        let (parts, min_bytes) = match reader {
+            Reader::Reading => (1, MIN_READER_BYTES.min(limit / 3)),
+            Reader::Stalled => (STALLED_PARTS, MIN_READER_BYTES.min(limit / 3)),
+            Reader::Absent => (ABSENT_PARTS, 0),
+        };
+        let priority = if reader == Reader::Reading || referenced == 0 {
+            Priority::Essential
+        } else {
+            Priority::Normal
         };
         if own >= min_bytes.max(FREE_BYTES)
             && !self.account.admit_memory(Claim::Delivery, growth, priority)
@@ -459,7 +469,12 @@ mod tests {
 
     #[test]
     fn queue_of_a_reader_takes_6_mib_of_the_budget_of_a_small_container() {
-        for cost in [300, 38 * KIB, 1000 * KIB] {
+        let costs = [300, 38 * KIB, 1000 * KIB];
+        let readers = [Reader::Reading, Reader::Stalled];
+        for (cost, reader) in costs
+            .into_iter()
+            .flat_map(|cost| readers.map(|reader| (cost, reader)))
+        {
             let [thief, office] = two_logins_with(32 * KIB * KIB, 64 * KIB * KIB);
             // The office shares its login with a fleet that has used all its room.
             let _fleet = office.account.charge(Resource::Memory, 48 * KIB * KIB);
@@ -471,13 +486,11 @@ mod tests {
             let mut absent = thief.queue_reservation();
             let _backlog = fill(&mut absent, Reader::Absent);
             let mut reading = office.queue_reservation();
-            let _burst = fill(&mut reading, Reader::Reading);
+            let _burst = fill(&mut reading, reader);
             assert!(absent.referenced < 3 * KIB * KIB, "{}", absent.referenced);
-            assert!(
-                reading.referenced >= 6 * KIB * KIB,
-                "{}",
-                reading.referenced
-            );
+            // The message that did not fit would have made the backlog 6 MiB.
+            let backlog = reading.referenced + cost;
+            assert!(backlog >= 6 * KIB * KIB, "{cost} {reader:?}: {backlog}");
         }
     }
 

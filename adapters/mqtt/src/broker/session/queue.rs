@@ -268,10 +268,10 @@ impl OutboundQueue {
 
     /// Reserves memory for a copy, within the share of a queue in this state.
     fn try_reserve(&mut self, copy: &MessageCopy) -> Option<PayloadReservation> {
-        let reader = if self.is_responsive() {
-            Reader::Reading
-        } else {
-            Reader::Absent
+        let reader = match self.client {
+            ClientState::Online if self.stalled => Reader::Stalled,
+            ClientState::Online => Reader::Reading,
+            ClientState::Offline | ClientState::Ended => Reader::Absent,
         };
         self.reservation.try_reserve(&copy.message, reader)
     }

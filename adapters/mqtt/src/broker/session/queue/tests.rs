@@ -116,8 +116,8 @@ fn exhausted_memory_budget_triggers_the_overflow_policy() {
             ..QueueLimits::default()
         };
         let metrics = Arc::new(ListenerMetrics::default());
-        // Two messages fit. A third would exceed an eighth of the free budget.
-        let budget = MemoryBudget::new(333_000);
+        // Two messages fit. A third would exceed half of the free budget.
+        let budget = MemoryBudget::new(133_000);
         let mut outbound = OutboundQueue::new(
             limits,
             Arc::clone(&metrics),
@@ -151,7 +151,7 @@ fn exhausted_memory_budget_triggers_the_overflow_policy() {
         assert_eq!(metrics.qos0_dropped.get(), 1);
         assert_eq!(initials(&mut outbound, 0), "yz");
         let largest = crate::codec::Publish {
-            payload: vec![0; 240_000].into(),
+            payload: vec![0; 95_000].into(),
             ..Default::default()
         };
         let taken = budget
@@ -256,7 +256,7 @@ fn exhausted_memory_budget_evicts_qos0_first() {
     };
     let metrics = Arc::new(ListenerMetrics::default());
     // Two large messages fit.
-    let budget = MemoryBudget::new(333_000);
+    let budget = MemoryBudget::new(133_000);
     let reservation = budget.queue_reservation();
     let mut outbound = OutboundQueue::new(
         limits,
