@@ -37,7 +37,6 @@ mod peer_path;
 mod routes;
 mod runtime;
 mod sites;
-mod windows;
 
 use weida_engine::adapter::AnyAdapter;
 

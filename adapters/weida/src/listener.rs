@@ -6,6 +6,7 @@
 mod access;
 pub(crate) mod acl;
 mod acl_query;
+mod memory;
 mod tcp;
 
 use std::any::Any;

@@ -372,6 +372,7 @@ impl ActiveRoutes {
             gateways: Arc::clone(self.subscribers.entry(path.to_owned()).or_default()),
             has_readers: route.spec().sink.has_readers,
             awaited_readers: Mutex::default(),
+            shortage: Mutex::default(),
         });
         starter
             .table

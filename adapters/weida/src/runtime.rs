@@ -50,6 +50,7 @@ impl RuntimeContext {
             identity,
             trust(&settings.identity),
             settings.link.clone(),
+            settings.memory_high,
             cx.shared(),
         )?;
         Ok(Self {
@@ -63,6 +64,7 @@ impl RuntimeContext {
         identity: Identity,
         trust: Trust,
         link: LinkSettings,
+        memory_high: Option<u64>,
         phases: Arc<DrainPhases>,
     ) -> Result<Self, ComponentError> {
         Ok(Self {
@@ -74,6 +76,7 @@ impl RuntimeContext {
                 private_capability: Some(CAPABILITY),
                 capability_idle_timeout: Some(link_timeout(Duration::MAX)),
                 max_connections: DEFAULT_MAX_SESSIONS,
+                max_handshakes: max_handshakes(memory_high),
                 ..RuntimeConfig::default()
             })?,
             key: identity.fingerprint()?,
@@ -93,6 +96,16 @@ impl RuntimeContext {
     pub(crate) fn client_tls(&self) -> ClientTls {
         ClientTls::new(self.trust.clone()).with_identity(self.identity.clone())
     }
+}
+
+/// Returns the number of unfinished handshakes that a listener allows.
+///
+/// Each can hold about 150 KiB, and quinn keeps twice as many failed ones for a moment.
+fn max_handshakes(memory_high: Option<u64>) -> usize {
+    const MIN: usize = 64;
+    let max = RuntimeConfig::default().max_handshakes;
+    let mebibytes = memory_high.and_then(|bytes| usize::try_from(bytes >> 20).ok());
+    mebibytes.unwrap_or(max).clamp(MIN, max)
 }
 
 /// Reads the identity, for a process that has not loaded it at startup.

@@ -5,6 +5,7 @@ mod acl;
 mod acl_query;
 mod chain;
 mod connection_loss;
+mod crowds;
 mod direct_routes;
 mod draining;
 mod fidelity;

@@ -28,8 +28,9 @@ pub struct Limits {
     pub hello_timeout_ms: u64,
     /// Maximum subscriptions of the peer across all paths. Default 256.
     pub max_subscriptions: usize,
-    /// Maximum payload bytes queued for one subscriber. Also limits the size of a buffered
-    /// (non-streaming) publish. Default 8 MiB.
+    /// Maximum payload bytes queued for one subscriber. Its messages may have as much metadata again,
+    /// counting 160 bytes more for each. Also limits the size of a buffered (non-streaming) publish.
+    /// Default 8 MiB.
     pub subscriber_buffer_bytes: usize,
     /// Maximum entries in each of three tables: sequence counters (one per path and topic),
     /// per-topic drop counts and latest segment numbers. Default 1024.

@@ -14,8 +14,9 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use weida_core::{Limits, PeerIdentity, codes};
 
-use crate::budget::BudgetPool;
+use crate::credit::{Credit, MIN_WINDOW_BYTES, Meter};
 use crate::link::varint;
+use crate::peer_memory::PeerMemory;
 use crate::quic_config;
 use crate::socket::canonical;
 
@@ -94,6 +95,8 @@ struct Inner {
     binding: Arc<BindingAccess>,
     state: Mutex<State>,
     subscriptions: OnceLock<(SubscriptionCount, SubscriptionList)>,
+    memory: OnceLock<Arc<dyn PeerMemory>>,
+    meter: Meter,
 }
 
 #[derive(Default)]
@@ -102,9 +105,8 @@ struct State {
     /// Whether the peer has opened enough streams to get the full stream limits.
     is_busy: bool,
     has_ended: bool,
-    /// Replaces [`Limits::connection_receive_window`].
-    receive_window: Option<u64>,
-    budget_pool: Option<Arc<BudgetPool>>,
+    /// Replaces the configured limits, if the connection has an account.
+    credit: Option<Credit>,
 }
 
 impl AcceptedConnection {
@@ -119,6 +121,8 @@ impl AcceptedConnection {
             binding,
             state: Mutex::default(),
             subscriptions: OnceLock::new(),
+            memory: OnceLock::new(),
+            meter: Meter::default(),
         }))
     }
 
@@ -169,13 +173,9 @@ impl AcceptedConnection {
             binding.permitted.fetch_sub(1, Ordering::AcqRel);
             quic_config::restrict(quic, &binding.limits);
         } else if try_increment(&binding.permitted, binding.max_permitted) {
-            let mut limits = binding.limits.clone();
-            if let Some(bytes) = state.receive_window {
-                limits.connection_receive_window = bytes;
-            }
-            quic_config::unrestrict(quic, &limits, state.is_busy);
-            if let Some(bytes) = state.receive_window {
-                quic.set_send_window(bytes);
+            match state.credit {
+                Some(credit) => credit.apply(quic, &binding.limits),
+                None => quic_config::unrestrict(quic, &binding.limits, state.is_busy),
             }
         } else {
             drop(state);
@@ -185,26 +185,79 @@ impl AcceptedConnection {
         state.is_permitted = is_permitted;
     }
 
-    /// Sets the flow-control window, in bytes, that the connection gets when it is next permitted.
+    /// Charges the connection's memory to an account. Its flow-control limits then start small, and
+    /// grow with its traffic while the account has room.
     ///
-    /// It also bounds the unacknowledged output.
-    pub fn set_receive_window(&self, bytes: u64) {
-        self.0.state.lock().receive_window = Some(bytes);
-    }
-
-    pub(crate) fn receive_window(&self) -> Option<u64> {
-        self.0.state.lock().receive_window
-    }
-
-    /// Counts the messages that wait for the connection's subscribers in `pool`. Call this before
-    /// the connection subscribes.
+    /// Call this before the connection is first permitted. Later calls have no effect.
     #[doc(hidden)]
-    pub fn set_budget_pool(&self, pool: Arc<BudgetPool>) {
-        self.0.state.lock().budget_pool = Some(pool);
+    pub fn set_memory(&self, memory: Arc<dyn PeerMemory>) {
+        self.0.memory.get_or_init(|| {
+            let credit = Credit::initial(memory.credit_room() as u64);
+            memory.set_credit(credit.extra_bytes() as usize);
+            self.0.state.lock().credit = Some(credit);
+            memory
+        });
     }
 
-    pub(crate) fn budget_pool(&self) -> Option<Arc<BudgetPool>> {
-        self.0.state.lock().budget_pool.clone()
+    pub(crate) fn memory(&self) -> Option<&Arc<dyn PeerMemory>> {
+        self.0.memory.get()
+    }
+
+    pub(crate) fn meter(&self) -> &Meter {
+        &self.0.meter
+    }
+
+    pub(crate) fn stats(&self) -> quinn::ConnectionStats {
+        self.0.quic.stats()
+    }
+
+    pub(crate) fn receive_window(&self) -> u64 {
+        let max = self.0.binding.limits.connection_receive_window;
+        let credit = self.0.state.lock().credit;
+        credit.map_or(max, |credit| credit.receive.min(max))
+    }
+
+    /// Raises the credit toward `wanted`, and returns it.
+    pub(crate) fn grow_credit(&self, wanted: Credit) -> Credit {
+        let limits = &self.0.binding.limits;
+        self.change_credit(|credit, memory| {
+            credit.grown(wanted, limits, memory.credit_room() as u64)
+        })
+    }
+
+    /// Refunds the send window of a connection that has nothing to send.
+    pub(crate) fn shrink_send_window(&self) {
+        self.change_credit(|credit, _| Credit {
+            send: MIN_WINDOW_BYTES,
+            ..credit
+        });
+    }
+
+    fn change_credit(&self, change: impl FnOnce(Credit, &dyn PeerMemory) -> Credit) -> Credit {
+        let mut state = self.0.state.lock();
+        let (Some(old), Some(memory)) = (state.credit, self.memory()) else {
+            return Credit::default();
+        };
+        let new = change(old, &**memory);
+        if !state.is_permitted || new == old {
+            return old;
+        }
+        memory.set_credit(new.extra_bytes() as usize);
+        new.apply(&self.0.quic, &self.0.binding.limits);
+        state.credit = Some(new);
+        new
+    }
+
+    /// Asks for a larger window, because a reader gets no data while other streams may be filling it.
+    pub(crate) fn report_starvation(&self) {
+        /// Each step costs the reader a wait, so there must be few.
+        const GROWTH: u64 = 8;
+
+        let window = self.receive_window();
+        let traffic = self.0.meter.traffic(&self.stats());
+        if traffic.received_bytes.saturating_sub(traffic.read_bytes) >= window / 2 {
+            self.0.meter.request_window(window.saturating_mul(GROWTH));
+        }
     }
 
     /// Closes the connection with one of the [`codes`] and a reason phrase.
@@ -242,7 +295,7 @@ impl AcceptedConnection {
     pub(crate) fn grant_all_streams(&self) {
         let mut state = self.0.state.lock();
         state.is_busy = true;
-        if state.is_permitted {
+        if state.is_permitted && state.credit.is_none() {
             quic_config::grant_all_streams(&self.0.quic, &self.0.binding.limits);
         }
     }

@@ -38,8 +38,10 @@ use weida_core::{Error, Limits, PeerIdentity, Result};
 use weida_protocol::Agreed;
 
 use crate::access::AcceptedConnection;
+use crate::credit::Meter;
 use crate::exec::Exec;
 use crate::link::{Link, OpenError, RecvHalf, SendError, SendHalf, SendQueue};
+use crate::peer_memory::PeerMemory;
 use crate::shared::RuntimeShared;
 use crate::stats::RemoteStats;
 use crate::tls::PeerChain;
@@ -199,6 +201,25 @@ impl Connection {
     /// Returns the access policy's handle, if a policy controls this connection.
     pub(crate) fn access(&self) -> Option<&AcceptedConnection> {
         self.0.auth.access.as_ref()
+    }
+
+    /// Returns the account that the access policy has given the connection.
+    pub(crate) fn memory(&self) -> Option<&Arc<dyn PeerMemory>> {
+        self.access()?.memory()
+    }
+
+    /// Reports traffic to the task that adjusts the credit, if the connection has one.
+    pub(crate) fn measure(&self, count: impl FnOnce(&Meter)) {
+        if let Some(access) = self.access() {
+            count(access.meter());
+        }
+    }
+
+    /// See [`AcceptedConnection::report_starvation`].
+    pub(crate) fn report_starvation(&self) {
+        if let Some(access) = self.access() {
+            access.report_starvation();
+        }
     }
 
     /// Returns whether the current trust still accepts the peer.

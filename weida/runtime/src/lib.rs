@@ -128,6 +128,7 @@ pub mod blocking;
 mod budget;
 mod config;
 mod connection;
+mod credit;
 mod cursor;
 mod cursor_set;
 mod dial;
@@ -143,6 +144,7 @@ mod link;
 mod listener;
 mod network;
 mod outbox;
+mod peer_memory;
 mod pending_writes;
 mod pool;
 mod pubsub;
@@ -263,7 +265,11 @@ pub mod patterns {
 /// The parts with which a relay or a queue reads transfers fairly, in order and within bounds.
 #[doc(hidden)]
 pub mod relay {
-    pub use crate::budget::{BudgetPool, ByteBudget};
+    pub use crate::budget::{ByteBudget, QueuedCopy};
+    pub use crate::credit::MIN_WINDOW_BYTES;
+    pub use crate::peer_memory::{
+        MessageSize, PeerMemory, SharedCharge, UNRESERVED_BYTES, UPLOAD_RETRY, Upload,
+    };
     pub use crate::reader::{
         FairQueue, PayloadError, PayloadReader, ReadOrder, ReadPermit, ReadTransfer, SenderKey,
     };

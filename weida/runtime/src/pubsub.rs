@@ -83,8 +83,7 @@ struct ConnectionSubscriptions {
 /// Returns an empty budget for the messages that wait for a subscriber at `connection`.
 pub(crate) fn budget_of(connection: &Connection) -> ByteBudget {
     let max = connection.shared().config.limits.subscriber_buffer_bytes;
-    let pool = connection.access().and_then(|access| access.budget_pool());
-    ByteBudget::in_pool(max, pool)
+    ByteBudget::with_access(max, connection.access().cloned())
 }
 
 /// A filter to record, with its admission result.

@@ -161,7 +161,7 @@ fn ack_every_packet() -> AckFrequencyConfig {
 }
 
 /// Returns the peer's limits for unidirectional and bidirectional streams.
-fn streams(limits: &Limits) -> (u32, u32) {
+pub(crate) fn streams(limits: &Limits) -> (u32, u32) {
     // The peer needs at least one unidirectional stream for HELLO.
     let uni = limits.max_concurrent_uni_streams.max(1);
     (uni, limits.max_concurrent_bidi_streams)
@@ -180,7 +180,7 @@ pub(crate) fn grant_all_streams(quic: &quinn::Connection, limits: &Limits) {
 }
 
 /// Initial limit for unidirectional streams, and separately for bidirectional ones.
-const INITIAL_STREAM_LIMIT: u32 = 128;
+pub(crate) const INITIAL_STREAM_LIMIT: u32 = 128;
 
 /// Number of accepted streams after which the peer gets the full stream limits. It is low enough
 /// that the new limits arrive before the initial ones are used up.
@@ -202,12 +202,12 @@ pub(crate) fn endpoint_config(reset: Option<ResetKey>) -> EndpointConfig {
     config
 }
 
-fn window(bytes: u64) -> VarInt {
+pub(crate) fn window(bytes: u64) -> VarInt {
     VarInt::from_u64(bytes).unwrap_or(VarInt::MAX)
 }
 
 /// Maximum unacknowledged bytes per connection. Equal to the default receive window.
-const SEND_WINDOW_BYTES: u64 = 16 << 20;
+pub(crate) const SEND_WINDOW_BYTES: u64 = 16 << 20;
 
 /// Maximum UDP payload size. MTU discovery finds the actual limit; loopback and jumbo frames reach
 /// this one. quinn sends up to ten datagrams per GSO call, and they must fit in 64 KiB.

@@ -64,6 +64,8 @@ pub enum Resource {
     Output,
     /// Bytes of the messages in the send queues of ZeroMQ peers and AMQP subscribers.
     SendQueues,
+    /// Bytes of the flow-control credit of weida peers, which cannot be withdrawn.
+    Credit,
     /// Bytes in the store.
     Store,
     /// The number of sessions. Listeners count them themselves.
@@ -82,7 +84,9 @@ impl Resource {
     /// Describes the limit, with the key that raises it.
     const fn limit(self) -> &'static str {
         match self {
-            Self::Memory | Self::Tls | Self::Output | Self::SendQueues => "`limits.memory_high`",
+            Self::Memory | Self::Tls | Self::Output | Self::SendQueues | Self::Credit => {
+                "`limits.memory_high`"
+            }
             Self::Buffers | Self::Uploads => "`limits.max_held_bytes`",
             Self::Store => "the store (`store.max_bytes`)",
             Self::Sessions => "the sessions (`limits.max_sessions_per_principal`)",
@@ -183,6 +187,8 @@ pub struct Accounts {
     min_free: AtomicUsize,
     /// See [`Self::unshared_memory`].
     memory: AtomicUsize,
+    /// The [`Resource::Credit`] of all logins. The measured memory does not show it until it is used.
+    credit: AtomicUsize,
     refused_claims: Mutex<BTreeMap<Claim, Instant>>,
     refused: Mutex<BTreeMap<(Principal, Resource), Instant>>,
     /// The stored sessions bound its length.
@@ -225,7 +231,9 @@ impl Accounts {
     fn free_memory(&self) -> usize {
         let max = self.max_memory.load(Relaxed);
         let free = max.saturating_sub(self.unshared_memory());
-        free.max(self.min_free.load(Relaxed))
+        let free = free.max(self.min_free.load(Relaxed));
+        // The smallest windows of a large fleet must not stop the other logins.
+        free.saturating_sub(self.credit.load(Relaxed)).max(free / 8)
     }
 
     /// Returns the account of a login. It exists for as long as a handle does.
@@ -366,6 +374,9 @@ impl Account {
         ) {
             self.accounts.memory.fetch_add(change, Relaxed);
         }
+        if resource == Resource::Credit {
+            self.accounts.credit.fetch_add(change, Relaxed);
+        }
     }
 
     /// Returns the bytes of memory that the login holds at all listeners.
@@ -375,7 +386,23 @@ impl Account {
             + self.held(Resource::Tls)
             + self.held(Resource::Buffers)
             + self.held(Resource::SendQueues)
+            + self.held(Resource::Credit)
             + self.held(Resource::RetainedBytes)
+    }
+
+    /// Returns the bytes of memory that are free for all logins.
+    #[must_use]
+    pub fn free_memory(&self) -> usize {
+        self.accounts.free_memory()
+    }
+
+    /// Returns how much [`Resource::Credit`] the login may add. It never returns, so one login gets
+    /// at most a quarter of what would be free without any, and all together a third.
+    #[must_use]
+    pub fn credit_room(&self) -> usize {
+        let weighted = self.held(Resource::Credit) + 2 * self.accounts.credit.load(Relaxed);
+        let room = self.free_memory().saturating_sub(weighted) / 4;
+        room.min(self.memory_room(Priority::Normal) / 2)
     }
 
     /// Returns how many bytes of memory the login may add.

@@ -116,6 +116,7 @@ fn holds(session: &Session, resource: Resource) -> bool {
         | Resource::Uploads
         | Resource::Output
         | Resource::SendQueues
+        | Resource::Credit
         | Resource::Retained
         | Resource::RetainedBytes => false,
     }

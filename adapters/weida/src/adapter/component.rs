@@ -28,7 +28,6 @@ use crate::metrics::{RuntimeMetrics, peer_connections};
 use crate::routes::{ActiveRoutes, RouteChanges};
 use crate::runtime::{RuntimeContext, trust};
 use crate::sites::Sites;
-use crate::windows::KeyWindows;
 
 /// How long the task of a removed component may take to finish its last transfers.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,7 +49,6 @@ struct ComponentState {
     /// The TCP ports. They stay open until the runtime has closed its connections.
     ports: Mutex<JoinSet<()>>,
     sites: Arc<Sites>,
-    windows: Arc<KeyWindows>,
     process: Arc<Process>,
     site_metrics: MetricsScope,
 }
@@ -74,7 +72,6 @@ impl WeidaComponent {
             metrics: RuntimeMetrics::new(&cx.metrics),
             ports: Mutex::default(),
             sites: cx.shared(),
-            windows: cx.shared(),
             process: Arc::clone(&cx.process),
             site_metrics: cx.metrics.clone(),
         });
@@ -343,7 +340,6 @@ struct PreparedUpdate {
     acl: Vec<AclRule>,
     peers: Vec<NamedPeer>,
     limits: Limits,
-    memory_high: Option<u64>,
     trust: Trust,
     routes: RouteChanges,
     route_table: Arc<dyn RouteTable>,
@@ -375,7 +371,6 @@ impl PreparedUpdate {
             acl: spec.acl.clone(),
             peers: spec.settings.peers.clone(),
             limits: spec.settings.limits.clone(),
-            memory_high: spec.settings.memory_high,
             trust: trust(&spec.settings.identity),
             routes: RouteChanges::prepare(spec, rebuilt_routes, cx)?,
             route_table: Arc::clone(&cx.routes),
@@ -398,7 +393,6 @@ impl PreparedUpdate {
             .client_trust
             .update(sites.fold(self.trust.clone(), Trust::and_pin));
         context.reloaded.notify_waiters();
-        self.shared.windows.set_memory_high(self.memory_high);
         self.shared.sites.configure(&self.peers, &self.acl);
         for listener in &self.listeners {
             listener.configure(&self.acl, &self.peers, self.routes.publish_paths());

@@ -118,6 +118,7 @@ impl Prober {
             identity.or_else(|_| Identity::generate())?,
             trust(settings),
             spec.settings.link.clone(),
+            None,
             Arc::default(),
         )?;
         Ok(Self {

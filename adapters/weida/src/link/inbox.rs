@@ -53,6 +53,13 @@ impl Inbox {
         !self.incomplete.is_empty()
     }
 
+    /// Returns the memory that the incomplete messages will need.
+    pub(super) fn incomplete_bytes(&self) -> usize {
+        let all = self.incomplete.iter();
+        let kept = all.filter(|incomplete| !incomplete.message.is_too_large);
+        kept.map(|incomplete| incomplete.size as usize).sum()
+    }
+
     /// Handles a frame of an outbox, and returns the message that it completes.
     pub(super) fn receive(
         &mut self,

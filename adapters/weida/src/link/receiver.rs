@@ -3,6 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::future::poll_fn;
 use std::num::NonZeroU64;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -10,9 +11,10 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, SelectAll};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::PollSemaphore;
 use weida::codes;
+use weida::relay::{UPLOAD_RETRY, Upload};
 use weida_broker::ReadError;
 use weida_engine::{Ack, AckAction, Envelope, Level, Outcome, SourceMode};
 
@@ -109,12 +111,14 @@ pub(crate) struct LinkReceiver {
     pub(crate) stream: LinkStream,
     confirm: Confirm,
     inbox: Inbox,
-    /// The part of the connection's window that its streams share. It is half, so that stalled
-    /// routes cannot use the window up.
-    connection_bytes: u64,
     streams: Arc<()>,
     large_messages: PollSemaphore,
     large_permit: Option<OwnedSemaphorePermit>,
+    /// The memory for large messages, from their first frame until the target has admitted them. Only
+    /// a hub reserves it.
+    upload: Option<Box<dyn Upload>>,
+    reserved_bytes: usize,
+    upload_retry: Option<Pin<Box<Sleep>>>,
     /// The number of messages whose result the target has yet to report.
     outstanding: usize,
     /// With [`Confirm::Receipt`], the numbers of the messages in the target's backlog.
@@ -136,7 +140,9 @@ impl LinkReceiver {
         let now = Instant::now();
         Self {
             inbox: Inbox::new(now, stream.latency()),
-            connection_bytes: stream.connection().receive_window() / 2,
+            upload: stream.connection().upload(),
+            reserved_bytes: 0,
+            upload_retry: None,
             stream,
             confirm,
             streams: share.streams,
@@ -158,6 +164,7 @@ impl LinkReceiver {
     /// Stops reading. The messages that the target has still get their results.
     pub(crate) fn stop(&mut self, code: RefusalCode) {
         self.stop_code.get_or_insert(code);
+        self.upload = None;
         self.large_permit = None;
     }
 
@@ -233,10 +240,36 @@ impl LinkReceiver {
     }
 
     fn window(&self, target: &dyn Target) -> u64 {
-        let of_connection = self.connection_bytes / Arc::strong_count(&self.streams) as u64;
+        let connection = self.stream.connection();
+        let streams = self.stream_count();
+        connection.set_window_shares(streams);
+        // The streams share only half, so that stalled routes cannot use the window up.
+        let of_connection = connection.receive_window() / 2 / streams;
         of_connection
             .min(target.window_bytes() as u64)
             .clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES)
+    }
+
+    fn stream_count(&self) -> u64 {
+        Arc::strong_count(&self.streams) as u64
+    }
+
+    /// Adjusts the reservation for large messages, and returns whether the stream may be read.
+    fn reserve(&mut self, cx: &mut Context<'_>, target: &dyn Target) -> bool {
+        let Some(upload) = &mut self.upload else {
+            return true;
+        };
+        let incomplete_bytes = self.inbox.incomplete_bytes();
+        let held_bytes = incomplete_bytes + target.backlog_bytes();
+        let bytes = held_bytes.min(self.reserved_bytes).max(incomplete_bytes);
+        if bytes == self.reserved_bytes || upload.try_resize_in_turn(bytes) {
+            self.reserved_bytes = bytes;
+            self.upload_retry = None;
+            return true;
+        }
+        let retry = self.upload_retry.insert(Box::pin(sleep(UPLOAD_RETRY)));
+        let _: Poll<()> = retry.as_mut().poll(cx);
+        false
     }
 
     fn may_read(&mut self, cx: &mut Context<'_>, target: &dyn Target, window: u64) -> bool {
@@ -244,7 +277,13 @@ impl LinkReceiver {
             && (target.backlog_bytes() as u64) < window
             && self.verdicts.len() < MAX_BACKLOG
             && self.replies.bytes() < MAX_UNSENT_REPLY_BYTES;
-        if !has_room || !self.is_reading() {
+        if !has_room || !self.reserve(cx, target) {
+            // What the sender has sent stays unread, and must leave room for the other streams.
+            let window = 2 * MIN_WINDOW_BYTES * (self.stream_count() + 1);
+            self.stream.connection().request_window(window);
+            return false;
+        }
+        if !self.is_reading() {
             return false;
         }
         if !self.inbox.has_incomplete() {

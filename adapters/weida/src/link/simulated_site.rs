@@ -37,6 +37,7 @@ pub async fn simulate_site(
         identity,
         Trust::by_address(),
         LinkSettings::default(),
+        None,
         Arc::default(),
     )?;
     let (remote, dialing) = Dialer::start(&context, EndpointAddr::parse(up)?);

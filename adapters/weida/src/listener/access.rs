@@ -8,7 +8,7 @@
 //! subscriber does not reconnect after LIMIT_EXCEEDED.
 
 use std::collections::HashMap;
-use std::future::ready;
+use std::future::{pending, ready};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -19,7 +19,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::{AcceptedConnection, AccessPolicy, DeniedAccess, PeerIdentity, codes};
-use weida_engine::access::account::Charge;
 use weida_engine::access::auth::{
     Admission, ClientInfo, DEFAULT_MAX_SESSIONS, Identity, LimitReached, Permit, Revocation,
     Security,
@@ -28,16 +27,15 @@ use weida_engine::adapter::RouteStats;
 use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry};
 use weida_engine::config::Limits;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{BoxFuture, ComponentContext, Principal, SessionRef};
+use weida_engine::{BoxFuture, ComponentContext, Pressure, Principal, SessionRef};
 use weida_net::accept::wait_for_turn;
 
 use crate::errors::PATH_NOT_SERVED;
 use crate::link;
 use crate::listener::acl::ListenerAcl;
-use crate::windows::KeyWindows;
+use crate::listener::memory::{ConnectionMemory, PeerLogins, unnamed_keys};
 
-/// What an idle connection takes from the account of its peer.
-const CONNECTION_BYTES: usize = 32 << 10;
+const NO_MEMORY: &str = "this peer has used its share of the gateway's memory";
 
 /// The access policy of one listener.
 pub(crate) struct ListenerAccess {
@@ -47,7 +45,8 @@ pub(crate) struct ListenerAccess {
     admission: Arc<Admission>,
     security: Arc<Security>,
     clients: ClientRegistry,
-    windows: Arc<KeyWindows>,
+    logins: Arc<PeerLogins>,
+    pressure: Pressure,
     /// Signals a change of the ACL to the connections.
     acl_changed: watch::Sender<()>,
     /// The counters of the routes that receive at each path.
@@ -68,7 +67,8 @@ impl ListenerAccess {
             query_path,
             security: Arc::clone(cx.security()),
             clients: cx.client_registry(),
-            windows: cx.shared(),
+            logins: cx.shared(),
+            pressure: cx.process.pressure.clone(),
             acl_changed: watch::Sender::default(),
             sources: RwLock::default(),
             tunnels: Mutex::default(),
@@ -143,24 +143,6 @@ impl ListenerAccess {
         })
     }
 
-    /// Charges a connection to the account of its peer, if that has a permission. Strangers can make
-    /// any number of keys, and must not take the room of logins.
-    fn charge(
-        &self,
-        connection: &AcceptedConnection,
-        principal: &Principal,
-    ) -> Result<Option<Charge>, Refusal> {
-        if !self.acl.has_permission(connection.peer()) {
-            return Ok(None);
-        }
-        let account = self.security.accounts().get(principal);
-        let memory = account.charge_connection(CONNECTION_BYTES);
-        memory.map(Some).ok_or_else(|| Refusal {
-            cause: RefusedCause::Limit,
-            reason: "this peer has used its share of the gateway's memory".to_owned(),
-        })
-    }
-
     /// Registers a connection and returns the future that supervises it, or else the reason for
     /// refusing it.
     fn admit(&self, connection: &AcceptedConnection) -> Result<BoxFuture<'static, ()>, Refusal> {
@@ -184,7 +166,19 @@ impl ListenerAccess {
         })?;
         let (permit, tunnel) = self.permit(connection)?;
         let tunnel_guard = tunnel.clone().drop_guard();
-        let memory = self.charge(connection, &principal)?;
+        let evicted = permit.evicted();
+        let mut grant = PeerGrant {
+            acl: self.acl.clone(),
+            security: Arc::clone(&self.security),
+            logins: Arc::clone(&self.logins),
+            pressure: self.pressure.clone(),
+            connection: connection.clone(),
+            principal: principal.clone(),
+            permit,
+            memory: None,
+        };
+        let acl_changed = self.acl_changed.subscribe();
+        grant.apply_acl()?;
         let listed = self.clients.register(Arc::new(PeerClient {
             session: SessionRef {
                 adapter: "weida",
@@ -199,32 +193,11 @@ impl ListenerAccess {
             datagrams: AtomicU64::new(0),
         }));
 
-        let key = connection.peer().and_then(PeerIdentity::key);
-        let window = self.windows.grant(key);
-        connection.set_receive_window(window.bytes);
-        connection.set_budget_pool(Arc::clone(&window.subscribers));
-        let acl = self.acl.clone();
         let connection = connection.clone();
-        let mut acl_changed = self.acl_changed.subscribe();
-        let evicted = permit.evicted();
-        let authorize = {
-            let connection = connection.clone();
-            move || {
-                let has_permission = acl.has_permission(connection.peer());
-                permit.logged_in(has_permission);
-                connection.set_permitted(has_permission);
-            }
-        };
-        authorize();
         Ok(Box::pin(async move {
-            let _guards = (registration, listed, tunnel_guard, window, memory);
-            let follow_acl = async {
-                while acl_changed.changed().await.is_ok() {
-                    authorize();
-                }
-            };
+            let _guards = (registration, listed, tunnel_guard);
             tokio::select! {
-                () = follow_acl => {}
+                () = grant.follow_acl(acl_changed) => connection.close(codes::REJECTED, NO_MEMORY),
                 () = tunnel.cancelled() => connection.close(codes::SHUTDOWN, "tunnel ended"),
                 () = evicted => {
                     let reason = "too many connections without a permission";
@@ -232,6 +205,66 @@ impl ListenerAccess {
                 }
             }
         }))
+    }
+}
+
+/// The permission of one connection, and what it holds because of that.
+struct PeerGrant {
+    acl: ListenerAcl,
+    security: Arc<Security>,
+    logins: Arc<PeerLogins>,
+    pressure: Pressure,
+    connection: AcceptedConnection,
+    principal: Principal,
+    permit: Permit,
+    memory: Option<Arc<ConnectionMemory>>,
+}
+
+impl PeerGrant {
+    /// Permits or restricts the connection. It is charged from its first permission on, so that
+    /// strangers without one cannot take the room of logins.
+    fn apply_acl(&mut self) -> Result<(), Refusal> {
+        let has_permission = self.acl.has_permission(self.connection.peer());
+        if has_permission && self.memory.is_none() {
+            let memory = Arc::new(self.charge()?);
+            self.connection
+                .set_memory(Arc::<ConnectionMemory>::clone(&memory));
+            self.memory = Some(memory);
+        }
+        self.permit.logged_in(has_permission);
+        self.connection.set_permitted(has_permission);
+        Ok(())
+    }
+
+    fn charge(&self) -> Result<ConnectionMemory, Refusal> {
+        let key = self.connection.peer().and_then(PeerIdentity::key);
+        let account = match key {
+            Some(key) if !self.acl.is_named(key) => self.security.accounts().get(&unnamed_keys()),
+            Some(_) | None => self.security.accounts().get(&self.principal),
+        };
+        let memory = self.logins.connect(account, key, &self.pressure);
+        memory.ok_or_else(|| Refusal {
+            cause: RefusedCause::Limit,
+            reason: NO_MEMORY.to_owned(),
+        })
+    }
+
+    /// Follows the changes of the ACL, until the connection has no memory or has to give way.
+    async fn follow_acl(&mut self, mut acl_changed: watch::Receiver<()>) {
+        loop {
+            let evicted = self.memory.as_ref().map(|memory| memory.evicted().clone());
+            let changed = async {
+                if acl_changed.changed().await.is_err() {
+                    pending::<()>().await;
+                }
+            };
+            let changed = evicted
+                .unwrap_or_default()
+                .run_until_cancelled_owned(changed);
+            if changed.await.is_none() || self.apply_acl().is_err() {
+                return;
+            }
+        }
     }
 }
 

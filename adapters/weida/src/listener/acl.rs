@@ -264,6 +264,11 @@ impl ListenerAcl {
         (rules.get(Principal::of(peer))).is_some_and(|permissions| !permissions.is_empty())
     }
 
+    /// Returns whether a rule or a `[[peer]]` names `key`.
+    pub(crate) fn is_named(&self, key: Fingerprint) -> bool {
+        self.0.rules.load().named_keys.contains_key(&key)
+    }
+
     /// Returns whether `peer` may publish or subscribe at `path`.
     pub(crate) fn is_visible(&self, peer: Option<&PeerIdentity>, path: &str) -> bool {
         let ops = [RefusedOp::Publish, RefusedOp::Subscribe];

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida::Publisher;
 use weida_engine::adapter::{FanOut, TopicDrops};
@@ -30,6 +30,31 @@ const STALL_TIME: Duration = Duration::from_secs(1);
 /// Interval at which a sink checks whether a full subscriber has room again.
 const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
+/// How long a route waits for the memory of a subscriber's queue.
+const MEMORY_WAIT: Duration = Duration::from_secs(5);
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Limits the time for which a shortage of memory holds up a route.
+///
+/// A shortage ends only when it has not occurred for [`MEMORY_WAIT`]. Otherwise a slow subscriber
+/// would set the pace, by making room for one message at a time.
+#[derive(Debug, Default)]
+pub(crate) struct Shortage {
+    first_and_last: Option<(Instant, Instant)>,
+}
+
+impl Shortage {
+    /// Records that memory is short, and returns whether the route should still wait.
+    fn record(&mut self, now: Instant) -> bool {
+        let first = match self.first_and_last {
+            Some((first, last)) if now - last < MEMORY_WAIT => first,
+            Some(_) | None => now,
+        };
+        self.first_and_last = Some((first, now));
+        now - first < MEMORY_WAIT
+    }
+}
+
 /// The subscribers of one path.
 #[derive(Debug)]
 pub(crate) struct Publishers {
@@ -40,6 +65,7 @@ pub(crate) struct Publishers {
     pub(crate) has_readers: bool,
     /// See [`FanOut::awaited_readers`].
     pub(crate) awaited_readers: Mutex<Vec<RouteId>>,
+    pub(crate) shortage: Mutex<Shortage>,
 }
 
 impl Publishers {
@@ -62,6 +88,15 @@ impl Publishers {
             .chain(self.gateways.is_full(bytes))
             .peekable();
         states.peek().is_some() && states.all(|is_full| is_full)
+    }
+
+    /// Returns whether a message should wait, because a subscriber would miss it only for lack of
+    /// memory.
+    pub(super) fn must_wait_for_memory(&self, topic: &str, bytes: usize) -> bool {
+        let mut plain = self.plain.iter();
+        let is_short = plain.any(|publisher| publisher.lacks_memory(topic, bytes))
+            || self.gateways.lacks_memory(topic, bytes);
+        is_short && self.shortage.lock().record(Instant::now())
     }
 
     /// Queues a message for the peers that subscribe to `topic`.
@@ -192,7 +227,13 @@ impl PublishSink {
                     is_stalled = absorbs_bursts
                         && self.publishers.is_full(bytes)
                         && (is_stalled || !self.publishers.wait_for_room(bytes).await);
-                    let published = destination_topic(self.route.spec(), &delivery.envelope)
+                    let topic = destination_topic(self.route.spec(), &delivery.envelope);
+                    while let Ok(topic) = &topic
+                        && self.publishers.must_wait_for_memory(topic, bytes)
+                    {
+                        sleep(MEMORY_CHECK_INTERVAL).await;
+                    }
+                    let published = topic
                         .and_then(|topic| self.publishers.publish(&mut encoder, &delivery, topic));
                     match published {
                         Ok(Outcome::Published { copies: 0, dropped }) if retries_unroutable => {
@@ -216,5 +257,19 @@ impl PublishSink {
             }
         };
         stop.run_until_cancelled(publish_all).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortage_that_keeps_returning_holds_up_a_route_only_once() {
+        let start = Instant::now();
+        let mut shortage = Shortage::default();
+        let seconds = [0, 4, 5, 9, 13, 18, 22, 23];
+        let waits = seconds.map(|at| shortage.record(start + Duration::from_secs(at)));
+        assert_eq!(waits, [true, true, false, false, false, true, true, false]);
     }
 }

@@ -164,10 +164,11 @@ publish = ["*"]
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_of_one_peer_count_against_its_account() {
-    let gateway = TestTopology::start(&pull_route("")).await;
-    let accounts = gateway.process.security.accounts();
-    accounts.set_max_memory(80 << 10);
     let stolen = Peer::new();
+    let named = format!("\n[[peer]]\nname = 'stolen'\nkey = '{}'", stolen.key());
+    let gateway = TestTopology::start(&(pull_route("") + &named)).await;
+    let accounts = gateway.process.security.accounts();
+    accounts.set_max_memory(160 << 10);
     let url = gateway.url("/to-mqtt");
     let mut connections = Vec::new();
     for _ in 0..3 {

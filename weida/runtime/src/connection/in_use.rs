@@ -43,6 +43,12 @@ impl Connection {
         self.0.in_use.load(Ordering::Relaxed) > 0 || self.has_pending_receipts()
     }
 
+    /// Frees the receipts that have arrived, and returns whether the connection is still in use.
+    pub(crate) fn release_receipts(&self) -> bool {
+        self.0.receipts.lock().release();
+        self.is_in_use()
+    }
+
     /// Returns whether a finished stream is unacknowledged.
     pub(crate) fn has_pending_receipts(&self) -> bool {
         self.0.receipts.lock().any_pending()

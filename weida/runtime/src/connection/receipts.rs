@@ -68,6 +68,14 @@ impl PendingReceipts {
         self.sweep_at = (self.streams.len() + SWEEP_INTERVAL).min(self.capacity + 1);
     }
 
+    /// Removes the completed streams, and frees the memory that a burst has taken.
+    pub(crate) fn release(&mut self) {
+        self.sweep();
+        if self.streams.is_empty() {
+            self.streams = VecDeque::new();
+        }
+    }
+
     /// Returns whether any receipt is still pending.
     pub(crate) fn any_pending(&self) -> bool {
         let mut streams = self.streams.iter();

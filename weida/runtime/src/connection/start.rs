@@ -65,6 +65,7 @@ pub(crate) async fn start_stream(
         Err(error @ Error::NoParkedConnection) => return Err(StartError::Failed(error)),
         Err(_) => return Err(StartError::ConnectionLost),
     };
+    connection.measure(|meter| meter.count_write(body.map_or(0, <[u8]>::len)));
     // quinn shares new credit among blocked writers in no particular order. Later messages, which
     // wait unread at the receiver, could so take all the credit that an earlier one needs.
     let turn = match connection.link() {

@@ -26,6 +26,7 @@ use super::order::{DispatchOrder, Turn};
 use super::registry::ConnectionRegistry;
 use super::table::EndpointTable;
 use crate::connection::{Connection, PeerAuth, PendingHello, closing, control, hello};
+use crate::credit::Meter;
 use crate::exec::{TaskScope, YieldEvery, poll_once};
 use crate::link::inproc::InprocLink;
 use crate::link::unix::{GroupEvent, SocketGroup};
@@ -223,6 +224,7 @@ async fn accept(dispatcher: &mut Dispatcher<'_>, quic: &quinn::Connection) -> Co
             Accepted::Uni(Err(error)) => uni_error = Some(error),
             Accepted::Bi(Err(error)) => bi_error = Some(error),
         }
+        connection.measure(Meter::count_stream);
         opened = opened.saturating_add(1);
         if opened == quic_config::FULL_LIMIT_THRESHOLD {
             match connection.access() {

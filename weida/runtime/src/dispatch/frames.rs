@@ -30,6 +30,7 @@ use crate::queue::EndpointQueue;
 impl ArrivedHead {
     /// Handles the head without waiting. Returns the delivery if the endpoint's queue is full.
     pub(super) fn dispatch(self, connection: &ServedConnection) -> Option<QueuedDelivery> {
+        connection.measure(|meter| meter.count_read(self.head.header.len()));
         match try_dispatch(connection, self.stream, &self.head, self.rest) {
             Ok(pending) => QueuedDelivery::new(pending?, self.permit),
             Err(error) => {

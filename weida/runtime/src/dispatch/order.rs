@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
@@ -19,6 +20,9 @@ use super::backlog::QueuedDelivery;
 use super::inbound_stream::{ArrivedHead, InboundStream};
 use crate::connection::HeadReader;
 use crate::exec::TaskScope;
+
+/// The wait for a head after which the connection's window may be what it lacks.
+const STARVATION_TIME: Duration = Duration::from_millis(500);
 
 /// The streams that could not be dispatched when they were accepted.
 #[derive(Default)]
@@ -103,7 +107,8 @@ async fn read_head(
     if !connection.waits_for_heads() {
         patience /= 2;
     }
-    let Some(read) = connection.unless_stalled(patience, &mut read).await else {
+    let in_time = connection.unless_stalled(patience, report_if_late(&connection, &mut read));
+    let Some(read) = in_time.await else {
         return Turn::Unordered(Box::pin(async move {
             if let Some(delivery) = read.await.and_then(|head| head.dispatch(&connection)) {
                 delivery.deliver().await;
@@ -117,5 +122,21 @@ async fn read_head(
             None => Turn::Done,
         },
         None => Turn::Done,
+    }
+}
+
+/// Waits for a head, and asks for a larger window while it is late.
+async fn report_if_late<T>(
+    connection: &ServedConnection,
+    read: &mut (impl Future<Output = T> + Unpin),
+) -> T {
+    if connection.memory().is_none() {
+        return read.await;
+    }
+    loop {
+        match connection.exec().timeout(STARVATION_TIME, &mut *read).await {
+            Some(head) => return head,
+            None => connection.report_starvation(),
+        }
     }
 }

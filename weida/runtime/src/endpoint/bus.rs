@@ -41,7 +41,7 @@ pub struct BusState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BusDrops {
-    /// Dropped because the member's send queue was full (1024 messages).
+    /// Dropped because the member's send queue was full of small messages or their metadata.
     pub member_queue: u64,
     /// Dropped because the member's send queue reached
     /// [`Limits::subscriber_buffer_bytes`](crate::Limits::subscriber_buffer_bytes).
@@ -133,7 +133,7 @@ impl BusMember {
 
     /// Queues a copy of `body` for every connected member and returns the number of copies.
     ///
-    /// This never waits for a member. If a member's queue is full (1024 messages or
+    /// This never waits for a member. If a member's queue is full (see
     /// [`Limits::subscriber_buffer_bytes`](crate::Limits::subscriber_buffer_bytes)), its copy is
     /// dropped and counted; other members are unaffected. A queued copy is not guaranteed to
     /// arrive. Having no members is not an error.

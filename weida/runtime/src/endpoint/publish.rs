@@ -97,8 +97,8 @@ impl Publisher {
     /// Queues a copy of `payload` for every connection with a filter that matches `topic`, and
     /// returns the number of copies.
     ///
-    /// This never waits for a subscriber. If a subscriber's queue is full (1024 messages, or
-    /// [`Limits::subscriber_buffer_bytes`](weida_core::Limits::subscriber_buffer_bytes) across all
+    /// This never waits for a subscriber. If a subscriber's queue is full (see
+    /// [`Limits::subscriber_buffer_bytes`](weida_core::Limits::subscriber_buffer_bytes), across all
     /// paths of its connection), its copy is dropped and counted; other subscribers are unaffected.
     /// Copies have no receipts and are not guaranteed to arrive. Having no subscribers is not an
     /// error.
@@ -237,6 +237,14 @@ impl Publisher {
     /// because their queues are full.
     pub fn is_full(&self, payload_bytes: usize) -> bool {
         self.state.attachment.path().is_full(payload_bytes)
+    }
+
+    /// Returns whether a subscriber of `topic` would miss a payload of this size only because its
+    /// account has no room.
+    #[doc(hidden)]
+    pub fn lacks_memory(&self, topic: &str, payload_bytes: usize) -> bool {
+        let path = self.state.attachment.path();
+        path.lacks_memory(topic, payload_bytes)
     }
 
     /// Returns the total number of dropped copies.

@@ -8,6 +8,7 @@ use quinn::{Connecting, ConnectionError, Incoming};
 use weida_core::{PeerIdentity, codes};
 
 use super::binding::BindingInner;
+use super::flow_control;
 use super::limiter::{ConnectionPermit, HandshakePermit, Source};
 use crate::access::{AcceptedConnection, LISTENER_FULL};
 use crate::connection::{Connection, PeerAuth, PendingHello, hello};
@@ -15,9 +16,9 @@ use crate::dispatch::ServedConnection;
 use crate::link::{Link, varint};
 use crate::tls::{self, TrustCheck};
 
-/// Number of closed connections in quinn's memory at which a binding with an access policy slows
-/// new ones down. quinn keeps each for three probe timeouts (RFC 9000 §10.2).
-const MAX_CLOSING: usize = 512;
+/// A binding with an access policy slows new connections down when quinn keeps this many closed ones
+/// for each of `max_handshakes`. quinn keeps them for three probe timeouts (RFC 9000 §10.2).
+const CLOSING_PER_HANDSHAKE: usize = 2;
 
 /// Accepts connections until the binding stops.
 pub(super) async fn accept(binding: Arc<BindingInner>) {
@@ -54,7 +55,8 @@ impl BindingInner {
             incoming.refuse();
             return None;
         }
-        let is_churning = self.access.is_some() && self.closing() >= MAX_CLOSING;
+        let max_closing = config.max_handshakes.saturating_mul(CLOSING_PER_HANDSHAKE);
+        let is_churning = self.access.is_some() && self.closing() >= max_closing;
         if !incoming.remote_address_validated()
             && (is_churning || self.limiter.handshakes() >= config.retry_above_handshakes)
         {
@@ -253,9 +255,16 @@ async fn serve(
         }
         pending().await
     };
+    let adjust_credit = async {
+        if let Some(access) = connection.access() {
+            flow_control::run(&connection, access).await;
+        }
+        pending().await
+    };
     let cause = tokio::select! {
         biased;
         cause = lifetime => cause,
+        cause = adjust_credit => cause,
         cause = supervise => cause,
     };
     binding.stats.lock().record_close(&cause);

@@ -15,7 +15,7 @@ pub struct TopicDrops {
     pub topic: Arc<str>,
     /// Dropped because the subscriber's byte budget was exhausted.
     pub subscriber_budget: u64,
-    /// Dropped because the subscriber's queue was full.
+    /// Dropped because the subscriber's queue was full of small messages or their metadata.
     pub subscriber_queue: u64,
     /// Dropped because a Unix socket subscriber had no spare ("parked") connection to receive on.
     pub no_parked_connection: u64,

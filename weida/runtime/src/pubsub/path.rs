@@ -116,7 +116,15 @@ impl PathSubscriptions {
         let mut members = state.members.iter().flatten();
         !state.by_connection.is_empty()
             && payload_bytes <= self.max_payload_bytes
-            && !members.any(|member| member.writer.has_room(payload_bytes))
+            && !members.any(|member| member.writer.budget().has_room(payload_bytes))
+    }
+
+    pub(crate) fn lacks_memory(&self, topic: &str, payload_bytes: usize) -> bool {
+        let mut state = self.state.lock();
+        state.find_matches(topic);
+        let matched = state.matched_members.iter();
+        let mut members = matched.filter_map(|index| state.members[*index as usize].as_ref());
+        members.any(|member| !member.declined && member.writer.budget().lacks_memory(payload_bytes))
     }
 
     pub(crate) fn filter_count(&self) -> usize {

@@ -17,47 +17,59 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::drops::DropCause;
-use crate::budget::ByteBudget;
+use crate::budget::{ByteBudget, Exceeded, QueuedCopy};
 use crate::connection::{Connection, EncodedHead, StartError, start_stream};
 use crate::exec::{YieldEvery, unlock_and_wake};
 use crate::link::{OpenError, SendError, SendHalf};
+use crate::peer_memory::MessageSize;
 use crate::pending_writes::PendingWrites;
 
-/// Maximum number of queued copies per connection and path.
-pub(super) const MAX_QUEUED_COPIES: usize = 1024;
 /// Number of copies written before yielding to other tasks.
 const BATCH: u32 = 64;
+/// The entries that an empty queue keeps allocated.
+const IDLE_CAPACITY: usize = 64;
 
-/// One subscriber's copy of a message. All copies share the same buffers.
+/// One subscriber's copy of a message. Clones share everything.
 #[derive(Clone, Debug)]
-pub(crate) struct MessageCopy {
+pub(crate) struct MessageCopy(Arc<SharedMessage>);
+
+#[derive(Debug)]
+struct SharedMessage {
     /// Frame head (preamble and header) and payload. The second chunk is empty if the first
     /// contains both.
     chunks: [Bytes; 2],
-    /// The amount charged to the subscriber's budget.
-    payload_bytes: usize,
+    size: MessageSize,
     /// If set, replaces the first chunk.
-    numbered: Option<Arc<UnsequencedHead>>,
+    numbered: Option<Box<UnsequencedHead>>,
 }
 
 impl MessageCopy {
     /// Creates a copy from fully encoded chunks.
     pub(crate) fn shared(chunks: [Bytes; 2], payload_bytes: usize) -> Self {
-        Self {
+        let head_bytes = chunks[0].len() + chunks[1].len() - payload_bytes;
+        Self(Arc::new(SharedMessage {
             chunks,
-            payload_bytes,
+            size: MessageSize::new(payload_bytes, head_bytes),
             numbered: None,
-        }
+        }))
     }
 
     /// Creates a copy whose sequence number is assigned when it is written.
     pub(crate) fn numbered(head: UnsequencedHead, payload: &Bytes) -> Self {
-        Self {
+        Self(Arc::new(SharedMessage {
             chunks: [Bytes::new(), payload.clone()],
-            payload_bytes: payload.len(),
-            numbered: Some(Arc::new(head)),
-        }
+            size: MessageSize::new(payload.len(), head.head.header_bytes()),
+            numbered: Some(Box::new(head)),
+        }))
     }
+}
+
+/// An entry of a writer's queue.
+struct Entry {
+    copy: MessageCopy,
+    /// The stream for the copy, if the transport requires a reserved one.
+    reserved: Option<Box<SendHalf>>,
+    charge: QueuedCopy,
 }
 
 /// A frame head without a sequence number, and the path from whose counter the number is taken.
@@ -85,8 +97,7 @@ pub(crate) struct CopyWriter {
 
 #[derive(Default)]
 struct WriterState {
-    /// Queued copies, each with its reserved stream if the transport requires one.
-    copies: VecDeque<(MessageCopy, Option<SendHalf>)>,
+    copies: VecDeque<Entry>,
     /// Wakes the task when a copy is queued.
     waker: Option<Waker>,
     phase: Phase,
@@ -153,22 +164,23 @@ impl CopyWriter {
         // spare one.
         let reserved = reserve(&self.connection)?;
         let mut queue = self.queue.lock();
-        if queue.copies.len() >= MAX_QUEUED_COPIES || queue.phase != Phase::Open {
+        if queue.phase != Phase::Open {
             return Err(DropCause::Queue);
         }
-        if !self.budget.try_charge(copy.payload_bytes) {
-            return Err(DropCause::Budget);
-        }
+        let charge = match self.budget.queue(&copy.0.size) {
+            Ok(charge) => charge,
+            Err(Exceeded::Metadata) => return Err(DropCause::Queue),
+            Err(Exceeded::Payloads | Exceeded::Account) => return Err(DropCause::Budget),
+        };
         self.pending().add();
-        queue.copies.push_back((copy.clone(), reserved));
+        queue.copies.push_back(Entry {
+            copy: copy.clone(),
+            reserved: reserved.map(Box::new),
+            charge,
+        });
         // A busy task has no waker registered and finds the copy by itself.
         unlock_and_wake(queue, |queue| &mut queue.waker);
         Ok(())
-    }
-
-    /// Returns whether a copy with a payload of this size fits now.
-    pub(super) fn has_room(&self, payload_bytes: usize) -> bool {
-        self.budget.has_room(payload_bytes) && self.queue.lock().copies.len() < MAX_QUEUED_COPIES
     }
 
     /// Stops accepting copies but still writes the queued ones. Returns `true` if there are none.
@@ -204,9 +216,6 @@ impl CopyWriter {
         let discarded = std::mem::take(&mut queue.copies);
         let waker = queue.waker.take();
         drop(queue);
-        for (copy, _) in &discarded {
-            self.budget.release(copy.payload_bytes);
-        }
         self.pending().complete(discarded.len());
         self.count_lost(discarded.len());
         if let Some(waker) = waker {
@@ -216,9 +225,9 @@ impl CopyWriter {
 
     async fn run(&self) {
         let mut batch = YieldEvery::new(BATCH);
-        while let Some((mut copy, reserved)) = self.next().await {
-            let written = self.write(&mut copy, reserved).await;
-            self.budget.release(copy.payload_bytes);
+        while let Some(entry) = self.next().await {
+            let written = self.write(&entry.copy.0, entry.reserved).await;
+            drop(entry.charge);
             self.pending().complete(1);
             match written {
                 WriteResult::Sent => {}
@@ -234,7 +243,7 @@ impl CopyWriter {
     }
 
     /// Waits for the next copy. Returns `None` once the writer is closed and empty.
-    async fn next(&self) -> Option<(MessageCopy, Option<SendHalf>)> {
+    async fn next(&self) -> Option<Entry> {
         poll_fn(|cx| {
             let mut queue = self.queue.lock();
             let copy = queue.copies.pop_front();
@@ -242,6 +251,7 @@ impl CopyWriter {
             match queue.phase {
                 Phase::Open | Phase::Draining if copy.is_some() => Poll::Ready(copy),
                 Phase::Open => {
+                    queue.copies.shrink_to(IDLE_CAPACITY);
                     queue.waker = Some(cx.waker().clone());
                     Poll::Pending
                 }
@@ -255,7 +265,7 @@ impl CopyWriter {
     }
 
     /// Writes one copy to a new stream. If the subscriber stops it, other copies are unaffected.
-    async fn write(&self, copy: &mut MessageCopy, reserved: Option<SendHalf>) -> WriteResult {
+    async fn write(&self, copy: &SharedMessage, reserved: Option<Box<SendHalf>>) -> WriteResult {
         if let Some(UnsequencedHead { head, path }) = copy.numbered.as_deref() {
             let head = head.clone();
             let payload = Some(&*copy.chunks[1]);
@@ -269,14 +279,17 @@ impl CopyWriter {
             };
         }
         let mut stream = match reserved {
-            Some(stream) => stream,
+            Some(stream) => *stream,
             None => match self.connection.open_uni().await {
                 Ok(stream) => stream,
                 Err(_) => return WriteResult::ConnectionLost,
             },
         };
         let used = 1 + usize::from(!copy.chunks[1].is_empty());
-        match stream.write_last(&mut copy.chunks[..used]).await {
+        let mut chunks = copy.chunks.clone();
+        self.connection
+            .measure(|meter| meter.count_write(copy.size.bytes()));
+        match stream.write_last(&mut chunks[..used]).await {
             Ok(()) => self.sent(stream),
             Err(SendError::Lost(_)) => WriteResult::ConnectionLost,
             Err(SendError::Stopped(_) | SendError::Closed) => WriteResult::Stopped,

@@ -54,7 +54,7 @@ pub struct PayloadReader<T> {
     reading: FuturesUnordered<BoxFuture<'static, Read<T>>>,
     /// For each lane that is being read or is `ready`, the transfers behind its first.
     lanes: HashMap<LaneKey, VecDeque<(Payload, T)>>,
-    /// The transfers that have become the first of their lanes, and are not being read yet.
+    /// The transfers that have become the first of their lanes or need memory, and are not being read.
     ready: VecDeque<Read<T>>,
     hasher: RandomState,
 }
@@ -157,6 +157,11 @@ impl<T: Send + 'static> PayloadReader<T> {
             if read.payload.result.is_some() {
                 return Some(self.advance_lane(read));
             }
+            if read.payload.needs_memory() {
+                // It continues only while the caller has capacity.
+                self.ready.push_back(read);
+                continue;
+            }
             self.read_ahead(&read);
             self.continue_reading(read);
         }
@@ -185,7 +190,7 @@ impl<T: Send + 'static> PayloadReader<T> {
             if budget == 0 {
                 return;
             }
-            payload.read_available();
+            payload.read_ahead();
             budget = budget.saturating_sub(payload.len());
         }
     }

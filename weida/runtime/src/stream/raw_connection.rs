@@ -13,6 +13,7 @@ use crate::cursor::RequestedReport;
 use crate::dial::{DialTarget, TUNNEL_PEER};
 use crate::guard::RuntimeGuard;
 use crate::network::TunnelSocket;
+use crate::peer_memory::Upload;
 use crate::pubsub::budget_of;
 use crate::quic_config;
 use crate::quic_config::Handshake;
@@ -151,11 +152,25 @@ impl RawConnection {
 
     /// Returns the flow-control window for all streams that the connection receives, in bytes.
     pub fn receive_window(&self) -> u64 {
-        let own = self
-            .connection
-            .access()
-            .and_then(AcceptedConnection::receive_window);
-        own.unwrap_or_else(|| self.connection.limits().connection_receive_window)
+        let configured = self.connection.limits().connection_receive_window;
+        let access = self.connection.access();
+        access.map_or(configured, AcceptedConnection::receive_window)
+    }
+
+    /// Records that the application divides the window among this many streams. If it grows with the
+    /// traffic, it grows until each part is large enough for the line.
+    pub fn set_window_shares(&self, streams: u64) {
+        self.connection.measure(|meter| meter.set_shares(streams));
+    }
+
+    /// Asks for a window of at least `bytes`, which the connection gets when its account has room.
+    pub fn request_window(&self, bytes: u64) {
+        self.connection.measure(|meter| meter.request_window(bytes));
+    }
+
+    /// Returns an empty reservation for incomplete messages, if the connection has an account.
+    pub fn upload(&self) -> Option<Box<dyn Upload>> {
+        self.connection.memory().map(|memory| memory.upload())
     }
 
     /// Returns an empty budget for the messages that wait for one subscriber at this connection.

@@ -14,6 +14,7 @@ use weida_core::{Error, Result, codes};
 
 use super::meta::{Gap, IncomingMeta};
 use crate::connection::{Connection, ConnectionId, InUseGuard};
+use crate::credit::Meter;
 use crate::cursor::{REFUSED_LEVEL, Reporter};
 use crate::link::{RecvError, RecvHalf};
 
@@ -47,6 +48,7 @@ impl IncomingTransfer {
         meta: IncomingMeta,
     ) -> Self {
         connection.read_limits().add_read_ahead(read_ahead.len());
+        connection.measure(Meter::open_transfer);
         Self {
             meta: Box::new(meta),
             connection,
@@ -255,6 +257,7 @@ impl IncomingTransfer {
         if !self.read_ahead.is_empty() {
             let take = self.read_ahead.len().min(max.max(1));
             self.connection.read_limits().release_read_ahead(take);
+            self.connection.measure(|meter| meter.count_read(take));
             return Poll::Ready(Ok(Some(self.read_ahead.split_to(take))));
         }
         let Some(stream) = &mut self.stream else {
@@ -264,7 +267,10 @@ impl IncomingTransfer {
             });
         };
         let read = ready!(stream.poll_chunk(cx, max.max(1)));
-        if !matches!(read, Ok(Some(_))) {
+        if let Ok(Some(chunk)) = &read {
+            self.connection
+                .measure(|meter| meter.count_read(chunk.len()));
+        } else {
             self.stream = None;
             self.in_use = None;
         }
@@ -284,7 +290,9 @@ impl IncomingTransfer {
         {
             let before = buf.filled().len();
             let read = ready!(stream.poll_fill(cx, buf));
-            if read.is_err() || buf.filled().len() == before {
+            let bytes = buf.filled().len() - before;
+            self.connection.measure(|meter| meter.count_read(bytes));
+            if read.is_err() || bytes == 0 {
                 self.stream = None;
                 self.in_use = None;
             }
@@ -331,6 +339,7 @@ impl Drop for IncomingTransfer {
     fn drop(&mut self) {
         // This has no effect if the payload was fully read or has failed.
         self.stop(codes::REJECTED);
+        self.connection.measure(Meter::close_transfer);
     }
 }
 

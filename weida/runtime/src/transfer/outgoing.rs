@@ -139,6 +139,8 @@ impl OutgoingTransfer {
     /// This method is not cancel safe. Part of the chunk may have been written.
     pub async fn write_chunk(&mut self, chunk: impl Into<Bytes> + Send) -> Result<()> {
         let mut chunks = [chunk.into()];
+        let bytes = chunks[0].len();
+        self.connection.measure(|meter| meter.count_write(bytes));
         let Some(stream) = &mut self.stream else {
             return Err(Error::Canceled);
         };
@@ -184,6 +186,8 @@ impl OutgoingTransfer {
         let Some(stream) = &mut self.stream else {
             return Poll::Ready(Err(Error::Canceled));
         };
+        self.connection
+            .measure(|meter| meter.count_write(buf.len()));
         let written = ready!(stream.poll_write(cx, buf));
         Poll::Ready(written.map_err(|error| self.on_write_error(error)))
     }

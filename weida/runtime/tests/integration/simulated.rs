@@ -2,6 +2,7 @@
 
 mod backpressure;
 mod capability;
+mod credit;
 mod faults;
 mod fixture;
 mod network;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use weida::relay::ByteBudget;
+use weida::relay::{ByteBudget, MessageSize, QueuedCopy};
 use weida::{ConnectionId, PeerIdentity, codes};
 use weida_core::{Filter, Fingerprint};
 use weida_engine::adapter::TopicDrops;
@@ -26,8 +26,8 @@ use crate::link::stream::LinkStream;
 use crate::mqtt_filter;
 use crate::routes::sent_state::{Digest, SentState, SentValue};
 
-/// The most messages that wait for one subscriber. All subscribers share the payloads.
-const MAX_MESSAGES: usize = 8192;
+/// The most values for whose confirmation a stream waits.
+const MAX_UNCONFIRMED: usize = 8192;
 
 /// The bytes that a stream may have taken from its queue and not sent, whatever its budget.
 const MIN_UNSENT_BYTES: usize = 128 << 10;
@@ -55,7 +55,11 @@ pub(crate) struct Subscribers {
 struct Published {
     encoded: Encoded,
     digest: Digest,
+    size: MessageSize,
 }
+
+/// An entry of a subscriber's queue. Its charge bounds the queue.
+type Entry = (Arc<Published>, QueuedCopy);
 
 #[derive(Debug)]
 struct Subscriber {
@@ -64,20 +68,18 @@ struct Subscriber {
     id: (Option<PeerIdentity>, u64),
     replaced: CancellationToken,
     filters: Mutex<Vec<Filter>>,
-    queue: mpsc::Sender<Arc<Published>>,
-    budget: ByteBudget,
+    queue: mpsc::UnboundedSender<Entry>,
+    budget: Arc<ByteBudget>,
+    /// Signals that a value was dropped that a resynchronization would send again.
+    missed_state: Notify,
     /// The token of its last request for state.
     resync: Mutex<Option<u64>>,
 }
 
 impl Subscriber {
-    fn has_room(&self, bytes: usize) -> bool {
-        self.queue.capacity() > 0 && self.budget.has_room(self.cost(bytes))
-    }
-
-    /// Returns the charge for a message. One that exceeds the whole budget may wait alone.
-    fn cost(&self, bytes: usize) -> usize {
-        bytes.min(self.budget.max())
+    fn wants(&self, topic: &str) -> bool {
+        let filters = self.filters.lock();
+        filters.iter().any(|filter| filter.matches(topic))
     }
 }
 
@@ -118,7 +120,24 @@ impl Subscribers {
     /// Returns whether no subscriber has room for a payload, or `None` without subscribers.
     pub(crate) fn is_full(&self, bytes: usize) -> Option<bool> {
         let list = self.list.lock();
-        (!list.is_empty()).then(|| !list.iter().any(|subscriber| subscriber.has_room(bytes)))
+        (!list.is_empty()).then(|| {
+            !list
+                .iter()
+                .any(|subscriber| subscriber.budget.has_room(bytes))
+        })
+    }
+
+    /// Returns whether a subscriber of `topic` would miss a payload only because memory is short.
+    pub(crate) fn lacks_memory(&self, topic: &str, bytes: usize) -> bool {
+        let list = self.list.lock();
+        let mut matching = list.iter().filter(|subscriber| subscriber.wants(topic));
+        matching.any(|subscriber| subscriber.budget.lacks_memory(bytes))
+    }
+
+    fn request_resync(&self) {
+        for resync in self.resyncs.lock().iter().filter_map(Weak::upgrade) {
+            resync.notify_one();
+        }
     }
 
     pub(crate) fn slow_subscriber(&self) -> Option<Fingerprint> {
@@ -142,33 +161,28 @@ impl Subscribers {
         let mut copies = 0;
         let mut dropped = 0;
         for subscriber in self.list.lock().iter() {
-            if is_resent && subscriber.resync.lock().is_none()
-                || !subscriber
-                    .filters
-                    .lock()
-                    .iter()
-                    .any(|filter| filter.matches(topic))
-            {
+            if is_resent && subscriber.resync.lock().is_none() || !subscriber.wants(topic) {
                 continue;
             }
             let message = encoded.get_or_insert_with(|| {
+                let envelope = &delivery.envelope;
+                let buffer = &mut self.buffer.lock();
+                let encoded = message::encode(envelope, topic, delivery.key, buffer);
+                let payload_bytes = envelope.payload.len();
                 Arc::new(Published {
-                    encoded: message::encode(
-                        &delivery.envelope,
-                        topic,
-                        delivery.key,
-                        &mut self.buffer.lock(),
-                    ),
-                    digest: self.sent.digest(&delivery.envelope, topic),
+                    size: MessageSize::new(payload_bytes, encoded.len() - payload_bytes),
+                    encoded,
+                    digest: self.sent.digest(envelope, topic),
                 })
             });
-            let cost = subscriber.cost(message.encoded.len());
-            if let Ok(slot) = subscriber.queue.try_reserve()
-                && subscriber.budget.try_charge(cost)
+            if let Some(charge) = subscriber.budget.try_queue(&message.size)
+                && subscriber.queue.send((Arc::clone(message), charge)).is_ok()
             {
-                slot.send(Arc::clone(message));
                 copies += 1;
             } else {
+                if message::is_state(&delivery.envelope) && subscriber.resync.lock().is_some() {
+                    subscriber.missed_state.notify_one();
+                }
                 *self.slow.lock() = subscriber.id.0.as_ref().and_then(PeerIdentity::key);
                 dropped += 1;
             }
@@ -197,14 +211,16 @@ impl Subscribers {
         for filter in &filters {
             mqtt_filter::warn_if_suspect(path, stream.connection().peer().as_ref(), filter);
         }
-        let (queue, mut queued) = mpsc::channel(MAX_MESSAGES);
+        #[expect(clippy::disallowed_methods, reason = "the budget bounds the queue")]
+        let (queue, mut queued) = mpsc::unbounded_channel();
         let subscriber = Arc::new(Subscriber {
             connection: stream.connection().id(),
             id: (stream.connection().peer(), id),
             replaced: CancellationToken::new(),
             filters: Mutex::new(filters),
             queue,
-            budget: stream.connection().subscriber_budget(),
+            budget: Arc::new(stream.connection().subscriber_budget()),
+            missed_state: Notify::new(),
             resync: Mutex::default(),
         });
         self.add(Arc::clone(&subscriber));
@@ -252,7 +268,9 @@ impl Subscribers {
     fn push(
         &self,
         subscriber: &Subscriber,
-        Published { encoded, digest }: Published,
+        Published {
+            encoded, digest, ..
+        }: Published,
         sender: &mut LinkSender<SentValue>,
     ) {
         let Some(token) = *subscriber.resync.lock() else {
@@ -271,7 +289,7 @@ impl Subscribers {
         }
         let sent = self.sent.record(id, digest);
         // A subscriber that confirms nothing must not make these pile up.
-        let has_room = sender.pending() < MAX_MESSAGES;
+        let has_room = sender.pending() < MAX_UNCONFIRMED;
         sender.push(encoded, if has_room { sent } else { None });
     }
 
@@ -279,27 +297,29 @@ impl Subscribers {
     async fn send(
         &self,
         subscriber: &Subscriber,
-        queued: &mut mpsc::Receiver<Arc<Published>>,
+        queued: &mut mpsc::UnboundedReceiver<Entry>,
         sender: &mut LinkSender<SentValue>,
     ) {
         while !(queued.is_closed() && queued.is_empty() && sender.is_idle()) {
+            let has_caught_up = queued.is_empty();
             let unsent = sender.unsent_bytes();
-            let may_hold_more = unsent < MIN_UNSENT_BYTES || subscriber.budget.has_room(unsent);
+            let budget = &subscriber.budget;
+            let may_hold_more = unsent < MIN_UNSENT_BYTES
+                || (budget.has_room(unsent) && !budget.lacks_memory(unsent));
             let has_room = sender.has_room() && may_hold_more;
             tokio::select! {
                 biased;
-                Some(message) = queued.recv(), if has_room => {
-                    subscriber.budget.release(subscriber.cost(message.encoded.len()));
+                Some((message, _charge)) = queued.recv(), if has_room => {
                     self.push(subscriber, Arc::unwrap_or_clone(message), sender);
                 }
+                // The source sends all its values again, and `push` skips those that the subscriber has.
+                () = subscriber.missed_state.notified(), if has_caught_up => self.request_resync(),
                 event = sender.next() => match event {
                     Ok(SenderEvent::Filters(filters)) => *subscriber.filters.lock() = filters,
                     Ok(SenderEvent::Settled(arrived, Ok(_))) => self.sent.confirm(arrived),
                     Ok(SenderEvent::Resync(token)) => {
                         *subscriber.resync.lock() = Some(token);
-                        for resync in self.resyncs.lock().iter().filter_map(Weak::upgrade) {
-                            resync.notify_one();
-                        }
+                        self.request_resync();
                     }
                     Ok(_) => {}
                     Err(_) => return,

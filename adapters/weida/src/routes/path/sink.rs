@@ -315,8 +315,14 @@ impl PathSink {
         taken.map(drop)
     }
 
-    /// Returns whether a message has to wait, because otherwise a reader would drop it.
+    /// Returns whether a message has to wait, because otherwise a reader or a peer would miss it.
     fn must_wait(&mut self, message: &Envelope, has_peers: bool) -> bool {
+        if has_peers
+            && let Ok(topic) = self.topic_at_path(message)
+            && (self.publishers).must_wait_for_memory(topic.as_str(), message.payload.len())
+        {
+            return true;
+        }
         if self
             .feeds
             .iter()

@@ -108,6 +108,7 @@ impl Gateway {
             gateways: Arc::default(),
             has_readers: true,
             awaited_readers: parking_lot::Mutex::default(),
+            shortage: parking_lot::Mutex::default(),
         };
         let sink = PathSink::new(
             writer.weida_route(),

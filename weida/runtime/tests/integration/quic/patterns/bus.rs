@@ -103,11 +103,11 @@ async fn stalled_member() -> (Server, BusMember) {
     (server, member)
 }
 
-/// Small messages hit the queue's length limit and large ones its byte budget.
+/// Small messages hit the limit on metadata, and large ones that on payloads.
 #[tokio::test]
 async fn slow_member_loses_only_its_own_copies() {
     let budget = 64 << 10;
-    for (size, messages, hits_byte_budget) in [(1, 1500, false), (1 << 10, 200, true)] {
+    for (size, messages, hits_byte_budget) in [(1, 2000, false), (1 << 10, 200, true)] {
         let (slow_server, _slow) = stalled_member().await;
         let fast_server = Server::start().await;
         let fast = fast_server.listener.bus("/b", Trust::by_address()).unwrap();
@@ -129,15 +129,19 @@ async fn slow_member_loses_only_its_own_copies() {
         let drops = member.drops();
         assert_eq!(queued_copies as u64 + drops.total(), 2 * messages);
         assert_eq!(drops.total(), member.dropped());
-        let (dropped, expected) = if hits_byte_budget {
-            (drops.member_budget, (budget / size) as u64)
+        let (dropped, expected, slack) = if hits_byte_budget {
+            (drops.member_budget, (budget / size) as u64, 3)
         } else {
-            (drops.member_queue, 1024)
+            // 256 KiB, at 160 bytes and a short head for each.
+            (drops.member_queue, 1400, 240)
         };
         assert_eq!(dropped, drops.total(), "{drops:?}");
         // The queue, plus one copy being written and two in the open streams.
         let accepted = messages - dropped;
-        assert!((expected..=expected + 3).contains(&accepted), "{accepted}");
+        assert!(
+            (expected..=expected + slack).contains(&accepted),
+            "{accepted}"
+        );
         // When the connection closes, the queued copies are counted as lost.
         with_timeout(slow_server.runtime.clone().close_now()).await;
         wait_until(|| member.drops().lost >= expected - 1).await;

@@ -1,7 +1,7 @@
 //! Tests of how messages for slow subscribers are dropped and counted.
 //!
-//! A publisher queues one copy of a message per subscriber. Each queue is limited by its length and
-//! by a byte budget (`subscriber_buffer_bytes`).
+//! A publisher queues one copy of a message per subscriber. Each queue is limited by a byte budget
+//! (`subscriber_buffer_bytes`) for its payloads, and by another for their metadata.
 
 use weida::{Limits, TopicDrops};
 use weida_testkit::wait_until;
@@ -24,23 +24,24 @@ fn expect_drops(drops: Option<TopicDrops>) -> TopicDrops {
 }
 
 #[tokio::test]
-async fn small_messages_hit_the_queue_limit_and_large_ones_the_byte_budget() {
+async fn queue_is_limited_in_bytes_with_a_charge_for_each_message() {
+    const PUBLISHED: usize = 60_000;
+
     let fixture = Fixture::new().await;
-    for (path, size, expected_queued) in [("/small", 1 << 10, 1025), ("/large", 64 << 10, 128)] {
+    for (path, size, expected) in [
+        ("/small", 10, 40_000..50_000),
+        ("/medium", 629, 13_336..13_337),
+        ("/large", 64 << 10, 128..129),
+    ] {
         let publisher = fixture.listener.publisher(path).unwrap();
         let _raw = stalled_subscriber(&fixture, path, "").await;
         wait_until(|| publisher.filter_count() == 1).await;
         let payload = bytes::Bytes::from(vec![7; size]);
-        // The writer task takes the first copy out of the queue.
-        assert_eq!(publisher.publish("t", payload.clone()).unwrap(), 1);
-        let mut queued = 1;
-        for _ in 0..2000 {
-            tokio::task::yield_now().await;
-            queued += publisher.publish("t", payload.clone()).unwrap();
-        }
-        assert_eq!(queued, expected_queued, "{path}");
+        let publish = |_| publisher.publish("t", payload.clone()).unwrap();
+        let queued: usize = (0..PUBLISHED).map(publish).sum();
+        assert!(expected.contains(&queued), "{path}: {queued}");
         let drops = expect_drops(publisher.dropped_on("t"));
-        let lost = 2001 - expected_queued as u64;
+        let lost = (PUBLISHED - queued) as u64;
         assert_eq!((publisher.dropped(), drops.total()), (lost, lost));
         match path {
             "/small" => assert_eq!(drops.subscriber_queue, lost),
@@ -95,9 +96,9 @@ async fn budget_is_shared_by_the_paths_of_a_connection() {
     assert_eq!(two.publish("t", "1234").unwrap(), 1);
     assert_eq!(expect_drops(two.dropped_on("t")).subscriber_budget, 1);
     assert_eq!(one.dropped(), 0);
-    // Empty messages are limited by the queue length.
-    let queued: usize = (0..1100).map(|_| one.publish("t", "").unwrap()).sum();
-    assert!((1023..=1024).contains(&queued), "{queued}");
+    // Empty messages are limited by their metadata.
+    let queued: usize = (0..2000).map(|_| one.publish("t", "").unwrap()).sum();
+    assert!((1024..2000).contains(&queued), "{queued}");
     assert!(expect_drops(one.dropped_on("t")).subscriber_queue > 0);
 }
 
@@ -124,7 +125,11 @@ async fn resubscribing_does_not_reset_the_budget() {
 
 #[tokio::test]
 async fn stalled_subscriber_does_not_affect_others() {
-    let fixture = Fixture::new().await;
+    let limits = Limits {
+        subscriber_buffer_bytes: 4 * 1025,
+        ..Limits::default()
+    };
+    let fixture = Fixture::with_limits(limits).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = stalled_subscriber(&fixture, "/p", "").await;
     let client = fixture.subscriber("/p", &[""]).await;
@@ -135,8 +140,8 @@ async fn stalled_subscriber_does_not_affect_others() {
         assert_eq!(client.next().await.1, n.to_be_bytes());
     }
     let drops = expect_drops(publisher.dropped_on("t"));
-    assert_eq!(drops.total(), drops.subscriber_queue);
-    assert_eq!(drops.subscriber_queue, 3000 - 1025);
+    assert_eq!(drops.total(), drops.subscriber_budget);
+    assert_eq!(drops.subscriber_budget, 3000 - 1025);
 
     // The stalled subscription resumes once it grants credit.
     raw.grant_credit();
