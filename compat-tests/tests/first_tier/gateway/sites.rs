@@ -1,11 +1,13 @@
 //! Enrollment of sites at a hub, their queues and health, and what each end may do at the other.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use weida::{ClientTrust, Identity, Runtime, RuntimeConfig, ServerTls, TransferMeta};
 use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback, publish};
-use weida_testkit::{TIMEOUT, TcpRelay, free_address, wait_until};
+use weida_testkit::{Signal, TIMEOUT, TcpRelay, free_address, wait_until};
 
 use crate::common::sites::{
     enroll, expect_both_directions, expect_status, send, start_hub, start_hub_with, start_site,
@@ -433,4 +435,45 @@ async fn messages_for_all_reach_a_new_site_and_a_replaced_one() {
     hub.reload_with(&old_key, &new.fingerprint).await;
     assert_eq!(recalls.acknowledge_next("all/recall").await, "41");
     assert_eq!(settings.acknowledge_next("all/settings").await, "v2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn site_that_missed_a_retained_message_ends_on_the_newest_value() {
+    const TO_ALL: &str = "[[route]]\nname = 'all'\nfrom = { listener = 'mqtt', topic = 'all/#' }
+        to = { weida = '/all' }\n[[acl]]\nprincipals = ['group:sites']\nsubscribe = ['/all']";
+    const FROM_HUB: &str = "[[route]]\nname = 'all'\nfrom = { weida = 'HUB/all' }
+        to = { listener = 'mqtt' }";
+    async fn send_long(sender: &mut Client, first_byte: u8, topic: &str, payload: &[u8]) {
+        let body = [&encode_string(topic)[..], &[0, 1], payload].concat();
+        sender.send(&packet(first_byte, &body)).await;
+        sender.expect_bytes(&puback(1)).await;
+    }
+
+    let (hub, address) = start_hub_with(TO_ALL).await;
+    let mut sender = Client::connect(hub.mqtt_port, "").await;
+    send_long(&mut sender, 0x33, "all/settings", b"old").await;
+    let mut site = start_site(&hub, address, FROM_HUB).await;
+    let mut settings = subscriber(&site, "all/settings").await;
+    enroll(&hub, &site).await;
+    assert_eq!(settings.acknowledge_next("all/settings").await, "old");
+
+    site.signal(Signal::Stop);
+    // The link must not be able to compress this. The short ones fill what the long ones leave.
+    let noise = (0..12_500_u64).flat_map(|number| {
+        BuildHasherDefault::<DefaultHasher>::default()
+            .hash_one(number)
+            .to_be_bytes()
+    });
+    let noise = Vec::from_iter(noise);
+    for (count, size) in [(110, noise.len()), (11, 10_000)] {
+        for _ in 0..count {
+            send_long(&mut sender, 0x32, "all/noise", &noise[..size]).await;
+        }
+    }
+    let new = "new".repeat(4000);
+    send_long(&mut sender, 0x33, "all/settings", new.as_bytes()).await;
+    hub.wait_for_page("/api/v1/status", "subscriber_queue_full", TIMEOUT)
+        .await;
+    site.signal(Signal::Cont);
+    assert_eq!(settings.acknowledge_next("all/settings").await, new);
 }
