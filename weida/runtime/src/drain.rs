@@ -100,7 +100,8 @@ pub(crate) async fn shutdown(runtime: &RuntimeParts) {
     linger(runtime, limit.saturating_sub(shared.exec.now() - start)).await;
 }
 
-/// Refuses new requests, and waits for the accepted ones. Returns how many are left.
+/// Refuses new requests, and waits for the accepted ones and for the answers that the application
+/// awaits. Returns how many accepted requests are left.
 ///
 /// Everything else keeps working meanwhile, because a handler may send and receive to find its reply.
 async fn finish_requests(runtime: &RuntimeParts, limit: Duration) -> u64 {
@@ -114,8 +115,19 @@ async fn finish_requests(runtime: &RuntimeParts, limit: Duration) -> u64 {
         }
     }
     shared.requests.close();
-    if !shared.requests.is_empty() {
-        let answered = shared.stop.run_until_cancelled(shared.requests.wait());
+    shared.awaited_answers.close();
+    let is_done = || shared.requests.is_empty() && shared.awaited_answers.is_empty();
+    if !is_done() {
+        let answered = async {
+            while !is_done() {
+                shared.requests.wait().await;
+                if !shared.awaited_answers.is_empty() {
+                    shared.awaited_answers.wait().await;
+                    shared.exec.delay(NEXT_CALL_TIME).await;
+                }
+            }
+        };
+        let answered = shared.stop.run_until_cancelled(answered);
         shared.exec.timeout(limit, answered).await;
     }
     shared.requests.len() as u64
@@ -192,10 +204,10 @@ async fn deliver(runtime: &RuntimeParts, limit: Duration) -> Drained {
     }
     let total = streams.len() as u64;
     // Wait concurrently, so that one unresponsive peer does not hide the other receipts.
-    let mut pending: FuturesUnordered<_> = streams.iter().map(SendHalf::acknowledged).collect();
+    let mut pending: FuturesUnordered<_> = streams.iter().map(SendHalf::delivered).collect();
     let wait = async {
-        while let Some(receipt) = pending.next().await {
-            if receipt.is_ok() {
+        while let Some(is_delivered) = pending.next().await {
+            if is_delivered {
                 drained.delivered += 1;
             }
         }
@@ -216,6 +228,9 @@ async fn deliver(runtime: &RuntimeParts, limit: Duration) -> Drained {
 /// transport, and weida 0.1.0-alpha.11 discards streams that it has not processed when the
 /// connection closes.
 const PROCESSING_TIME: Duration = Duration::from_millis(100);
+
+/// Time in which a caller that has got an answer can make its next call, such as reading the payload.
+const NEXT_CALL_TIME: Duration = Duration::from_millis(10);
 
 /// Minimum time for sending close frames, even after the drain deadline. Without them the peer
 /// would keep a dead connection until its next keep-alive.

@@ -301,6 +301,8 @@ impl Runtime {
     /// [`RuntimeConfig::linger`] in total. Then closes like [`Runtime::close_now`]. Requests and
     /// messages that are left are logged; see [Ending](#ending).
     ///
+    /// Within that time, it also waits for the replies and confirmations that other tasks await.
+    ///
     /// A request that no [`Replier`](crate::Replier) has accepted yet fails with
     /// [`Error::Rejected`](crate::Error::Rejected), so its sender can safely retry it.
     ///

@@ -26,6 +26,8 @@ pub(crate) struct RuntimeShared {
     pub(crate) senders: TaskTracker,
     /// The requests that a replier has accepted, until their replies are finished.
     pub(crate) requests: TaskTracker,
+    /// The calls that wait for a reply, its payload, or the confirmation of a message.
+    pub(crate) awaited_answers: TaskTracker,
     /// Set when repliers take no more requests.
     refuses_requests: AtomicBool,
     /// Messages accepted for sending but not yet written.
@@ -56,6 +58,7 @@ impl RuntimeShared {
             config,
             senders: TaskTracker::new(),
             requests: TaskTracker::new(),
+            awaited_answers: TaskTracker::new(),
             refuses_requests: AtomicBool::new(false),
             pending_writes: PendingWrites::default(),
             disconnect_permits: Arc::new(Semaphore::new(disconnect_permits)),

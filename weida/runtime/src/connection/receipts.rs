@@ -94,7 +94,7 @@ impl PendingReceipts {
         let unacknowledged = self
             .streams
             .drain(..)
-            .filter(|stream| !matches!(poll_once(stream.acknowledged()), Poll::Ready(Ok(()))))
+            .filter(|stream| poll_once(stream.delivered()) != Poll::Ready(true))
             .collect();
         (unacknowledged, std::mem::take(&mut self.evicted))
     }

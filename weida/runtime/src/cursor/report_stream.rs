@@ -156,6 +156,8 @@ impl ReportStream {
         if let State::Open(mut stream) = std::mem::replace(&mut self.state, State::Closed)
             && stream.finish().is_ok()
         {
+            // The sender stops the stream if it has read the outcome before the FIN.
+            stream.expect_stop();
             connection.track_receipt(stream);
         }
     }

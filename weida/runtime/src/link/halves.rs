@@ -27,6 +27,8 @@ pub(crate) struct SendHalf {
     stream: SendKind,
     /// Whether the stream was explicitly finished or reset.
     ended: bool,
+    /// Whether the peer may stop the stream once it has read what it needs.
+    is_stop_expected: bool,
     /// `None` on a local transport, or once the application has set a priority.
     priority: Option<DefaultPriority>,
     /// Set for a one-way QUIC stream.
@@ -50,6 +52,7 @@ impl SendHalf {
         Self {
             stream: SendKind::Quic(stream),
             ended: false,
+            is_stop_expected: false,
             priority: Some(DefaultPriority::default()),
             queue: None,
         }
@@ -59,6 +62,7 @@ impl SendHalf {
         Self {
             stream: SendKind::Inproc(pipe),
             ended: false,
+            is_stop_expected: false,
             priority: None,
             queue: None,
         }
@@ -68,6 +72,7 @@ impl SendHalf {
         Self {
             stream: SendKind::Unix(Box::new(stream)),
             ended: false,
+            is_stop_expected: false,
             priority: None,
             queue: None,
         }
@@ -237,6 +242,21 @@ impl SendHalf {
 }
 
 impl SendHalf {
+    /// Records that the peer may stop the stream when it has read enough, and loses nothing by that.
+    pub(crate) fn expect_stop(&mut self) {
+        self.is_stop_expected = true;
+    }
+
+    /// Like [`acknowledged`](Self::acknowledged), and returns whether the peer has got what it needs.
+    pub(crate) fn delivered(&self) -> impl Future<Output = bool> + Send + use<> {
+        let is_stop_expected = self.is_stop_expected;
+        self.acknowledged().map(move |receipt| match receipt {
+            Ok(()) => true,
+            Err(SendError::Stopped(_)) => is_stop_expected,
+            Err(SendError::Lost(_) | SendError::Closed) => false,
+        })
+    }
+
     /// Waits until the peer has received the finished stream, so that later streams cannot overtake
     /// it.
     pub(crate) async fn received_by_peer(&self) -> Result<(), SendError> {

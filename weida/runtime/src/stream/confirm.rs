@@ -54,6 +54,7 @@ async fn confirmation(
     receipt: impl Future<Output = Result<(), SendError>>,
     bytes: u64,
 ) -> Result<()> {
+    let _awaited = connection.shared().awaited_answers.token();
     let mut receipt = pin!(receipt.fuse());
     while cursors.offset(CursorLevel::from(Acknowledgement::Accepted)) < Some(bytes) {
         tokio::select! {

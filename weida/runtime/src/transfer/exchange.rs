@@ -324,6 +324,7 @@ impl ReplyStream {
     ///
     /// Same as [`ReplyStream::recv`].
     pub async fn recv_detailed(mut self) -> Result<IncomingTransfer, TransferFailure> {
+        let _awaited = self.connection.shared().awaited_answers.token();
         let max = self.connection.limits().max_header_bytes;
         let stream = self.stream.as_mut().expect("taken only below and on drop");
         let head = match read_reply(stream, max).await {

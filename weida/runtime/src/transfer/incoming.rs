@@ -156,6 +156,9 @@ impl IncomingTransfer {
     ///
     /// This method is not cancel safe. Data that was already read is lost.
     pub async fn read_capped(&mut self, max_bytes: usize) -> Result<Vec<u8>> {
+        // A shutdown waits for the payload of a reply.
+        let reply = self.in_use.as_ref();
+        let _awaited = reply.map(|reply| reply.shared().awaited_answers.token());
         let mut payload = Vec::new();
         poll_fn(|cx| self.poll_capped(cx, &mut payload, max_bytes)).await?;
         Ok(payload)

@@ -3,6 +3,7 @@
 mod backpressure;
 mod capability;
 mod credit;
+mod ending;
 mod faults;
 mod fixture;
 mod network;

@@ -215,8 +215,9 @@ impl QueueConsumer {
     }
 
     /// Unsubscribes, returns the prefetched messages to the queue, and waits until the queue has
-    /// received all earlier acknowledgements or the connection is lost. Dropping the last clone does
-    /// the same in the background. Messages that were received can still be acknowledged.
+    /// received all earlier acknowledgements or the connection is lost, for up to
+    /// [`RuntimeConfig::linger`](crate::RuntimeConfig::linger). Dropping the last clone does the same
+    /// in the background. Messages that were received can still be acknowledged.
     ///
     /// This closes all clones, and ends their streams.
     ///
@@ -225,9 +226,13 @@ impl QueueConsumer {
     /// If the future is dropped, the consumer is still closed.
     pub async fn close(self) {
         let tasks = self.state.sessions.tasks.clone();
+        let shared = Arc::clone(self.state.dialer.shared());
         self.state.close();
         drop(self);
-        tasks.wait().await;
+        shared
+            .exec
+            .timeout(shared.config.linger, tasks.wait())
+            .await;
     }
 
     /// Closes the consumer, and deletes its durable subscription with all its messages.
