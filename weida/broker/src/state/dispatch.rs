@@ -17,8 +17,6 @@ pub(super) const MAX_UNSETTLED: usize = weida::ConsumerOptions::MAX_PREFETCH as 
 pub(super) const MAX_UNSETTLED_PER_CONNECTION: usize = 2048;
 /// A message that was in flight at this many connection losses is sent alone.
 const SUSPECT_AFTER: u32 = 2;
-/// A message is poison once this many connections were lost with it in flight, the last time alone.
-const POISON_AFTER: u32 = 4;
 /// Limits of the messages that a consumer's task loads at once.
 const BATCH_MESSAGES: usize = 128;
 const BATCH_BYTES: u64 = 1 << 20;
@@ -353,10 +351,6 @@ impl<C: Codec> QueueState<C> {
                 if let Some(attempts) = group.record_requeue(seq, probing, &self.limits, now) {
                     return Some(attempts);
                 }
-                if let Some(at) = group.retry_at(seq) {
-                    self.wakeups.insert((at, id));
-                    self.has_earlier_retry |= self.wakeups.first() == Some(&(at, id));
-                }
             }
             Verdict::Misfit => {
                 let failures = group.failures.entry(seq).or_default();
@@ -366,12 +360,15 @@ impl<C: Codec> QueueState<C> {
                 }
             }
             Verdict::Lost => {
-                let failures = group.failures.entry(seq).or_default();
-                failures.losses += 1;
-                if consumer.is_isolating && failures.losses >= POISON_AFTER.min(max_attempts) {
-                    return Some(failures.losses);
+                let was_alone = consumer.is_isolating;
+                if let Some(losses) = group.record_loss(seq, was_alone, &self.limits, now) {
+                    return Some(losses);
                 }
             }
+        }
+        if let Some(at) = group.retry_at(seq) {
+            self.wakeups.insert((at, id));
+            self.has_earlier_retry |= self.wakeups.first() == Some(&(at, id));
         }
         self.requeue(key, seq);
         None

@@ -29,6 +29,9 @@ pub(super) const MIN_FAILING_TIME: Duration = Duration::from_mins(10);
 /// The most that one attempt adds to that time. In a longer interval, no other message has succeeded
 /// for a while.
 const MAX_ATTEMPT_INTERVAL: Duration = Duration::from_secs(60);
+/// A message is poison once this many connections were lost with it in flight: the last time alone,
+/// and after the success of another.
+const POISON_AFTER: u32 = 4;
 /// Number of waiting messages among which a probe is chosen.
 const MAX_CANDIDATES: usize = 1024;
 
@@ -67,22 +70,13 @@ impl Group {
         now: Instant,
     ) -> Option<u32> {
         let successes = self.successes;
-        let failures = self.failures.entry(seq).or_default();
-        let requeues = failures.requeues.get_or_insert(Requeues {
-            attempts: 1,
-            successes,
-            first_at: now,
-            attempted_at: now,
-            failing_for: Duration::ZERO,
-            backoff: Duration::ZERO,
-            retry_at: now,
-            is_overtaken: false,
-        });
+        let is_passed = seq < self.processed_end;
+        let requeues = self.requeues(seq, now);
         if std::mem::replace(&mut requeues.successes, successes) != successes {
             requeues.attempts = requeues.attempts.saturating_add(1);
             requeues.failing_for += (now - requeues.attempted_at).min(MAX_ATTEMPT_INTERVAL);
             requeues.attempted_at = now;
-            requeues.is_overtaken |= seq < self.processed_end;
+            requeues.is_overtaken |= is_passed;
             let is_lowered = limits.max_attempts < QueueLimits::DEFAULT_MAX_ATTEMPTS;
             if requeues.attempts >= limits.max_attempts
                 && (is_lowered || requeues.failing_for >= MIN_FAILING_TIME)
@@ -90,16 +84,65 @@ impl Group {
                 return Some(requeues.attempts);
             }
         }
+        let same_topic_at = requeues.first_at + SAME_TOPIC_AFTER;
+        self.start_backoff(seq, limits, now);
+        probing.on_requeue(seq, same_topic_at, now);
+        None
+    }
+
+    /// Records that a consumer has died with a message. Returns the number of such deaths if the
+    /// message must be dead-lettered.
+    ///
+    /// As with a requeue, the consumer may be unable to handle any message. To find out, a message
+    /// that it held alone lets the others go first, also those of its topic.
+    pub(super) fn record_loss(
+        &mut self,
+        seq: u64,
+        was_alone: bool,
+        limits: &QueueLimits,
+        now: Instant,
+    ) -> Option<u32> {
+        let failures = self.failures.entry(seq).or_default();
+        failures.losses = failures.losses.saturating_add(1);
+        let is_evidence = failures.successes_at_loss != self.successes;
+        failures.successes_at_loss = self.successes;
+        if !was_alone {
+            return None;
+        }
+        if is_evidence && failures.losses >= POISON_AFTER.min(limits.max_attempts) {
+            return Some(failures.losses);
+        }
+        self.requeues(seq, now).is_overtaken = true;
+        self.start_backoff(seq, limits, now);
+        self.has_just_retried = true;
+        None
+    }
+
+    fn requeues(&mut self, seq: u64, now: Instant) -> &mut Requeues {
+        let failures = self.failures.entry(seq).or_default();
+        failures.requeues.get_or_insert(Requeues {
+            attempts: 1,
+            successes: self.successes,
+            first_at: now,
+            attempted_at: now,
+            failing_for: Duration::ZERO,
+            backoff: Duration::ZERO,
+            retry_at: now,
+            is_overtaken: false,
+        })
+    }
+
+    fn start_backoff(&mut self, seq: u64, limits: &QueueLimits, now: Instant) {
         let (first, longest) = limits.backoff;
+        let requeues = self.requeues(seq, now);
         requeues.backoff = (requeues.backoff * 2)
             .max(first)
             .min(longest)
             .min(MAX_BACKOFF);
-        requeues.retry_at = now + requeues.backoff;
-        self.retries.insert((requeues.retry_at, seq));
+        let retry_at = now + requeues.backoff;
+        requeues.retry_at = retry_at;
+        self.retries.insert((retry_at, seq));
         self.retry_clock = now;
-        probing.on_requeue(seq, requeues.first_at + SAME_TOPIC_AFTER, now);
-        None
     }
 }
 

@@ -83,6 +83,8 @@ pub(super) struct Failures {
     pub(super) misfits: u32,
     /// How often a connection ended with the message in flight.
     pub(super) losses: u32,
+    /// The group's number of successes at the latest loss.
+    pub(super) successes_at_loss: u64,
 }
 
 /// The requeues of one message.

@@ -431,25 +431,41 @@ fn released_message_is_never_poison_and_a_rejection_is_no_success() {
     }
 }
 
+/// Runs one process of a consumer, which dies at the first message that `crashes` it. Returns the
+/// messages that were dead-lettered.
+fn run_until_crash(queue: &mut Fixture, prefetch: u64, crashes: impl Fn(u64) -> bool) -> Vec<u64> {
+    let consumer = queue.attach(SHARED_GROUP, 1, "", prefetch);
+    let mut held = Vec::new();
+    for done in 1.. {
+        held.extend(queue.receive(consumer));
+        if held.first().is_none_or(|seq| crashes(*seq)) {
+            break;
+        }
+        queue.settle(consumer, &[held.remove(0)], Verdict::Done);
+        queue.state.grant(consumer, prefetch + done);
+    }
+    queue.state.unsubscribe(consumer);
+    let poison = queue.settle(consumer, &held, Verdict::Lost);
+    queue.settle(consumer, &poison, Verdict::Skipped);
+    queue.state.detach(consumer);
+    poison
+}
+
 #[test]
-fn only_the_message_that_ends_connections_alone_is_poison() {
-    let mut queue = Fixture::new(false);
-    queue.send("a", 3);
-    for (connection, expected) in [(1, &[0, 1, 2][..]), (2, &[0, 1, 2]), (3, &[0])] {
-        let consumer = queue.attach(SHARED_GROUP, connection, "", 9);
-        assert_eq!(queue.receive(consumer), expected);
-        queue.state.unsubscribe(consumer);
-        let poison = queue.settle(consumer, expected, Verdict::Lost);
-        assert_eq!(poison.len(), usize::from(connection == 3));
-        queue.settle(consumer, &poison, Verdict::Done);
-        queue.state.detach(consumer);
+fn crash_loop_costs_only_the_message_that_causes_it() {
+    for prefetch in [1, 4, 100] {
+        for (outage_restarts, poison) in [(50, None), (0, Some(0)), (0, Some(7)), (50, Some(7))] {
+            let mut queue = Fixture::new(false);
+            queue.send("a", 20);
+            for _ in 0..outage_restarts {
+                assert_eq!(run_until_crash(&mut queue, prefetch, |_| true), [0; 0]);
+            }
+            let restart = |_| run_until_crash(&mut queue, prefetch, |seq| Some(seq) == poison);
+            let dead = Vec::from_iter((0..10).flat_map(restart));
+            assert_eq!(dead, Vec::from_iter(poison), "{prefetch} {outage_restarts}");
+            assert_eq!(queue.state.size(), (0, 0));
+        }
     }
-    let consumer = queue.attach(SHARED_GROUP, 4, "", 9);
-    for seq in [1, 2] {
-        assert_eq!(queue.receive(consumer), [seq]);
-        queue.settle(consumer, &[seq], Verdict::Done);
-    }
-    assert_eq!(queue.state.size(), (0, 0));
 }
 
 #[test]
