@@ -552,3 +552,20 @@ async fn disk_store_keeps_messages_subscriptions_and_dead_letters_across_restart
     })
     .await;
 }
+
+#[tokio::test]
+async fn message_that_is_requeued_with_a_delay_returns_no_earlier() {
+    let delay = Duration::from_millis(600);
+    let store = Arc::new(MemoryStore::default());
+    let client = Client::new();
+    with_queue(QueueKind::Shared, &store, async |queue, url| {
+        queue.enqueue(Message::new("a", "later")).await.unwrap();
+        let consumer = client.consume(url, None).await;
+        let first = receive(&consumer, "later").await;
+        let start = tokio::time::Instant::now();
+        first.requeue_after(delay);
+        receive(&consumer, "later").await.ack().await.unwrap();
+        assert!(start.elapsed() >= delay);
+    })
+    .await;
+}

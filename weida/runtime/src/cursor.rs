@@ -35,3 +35,7 @@ pub(crate) use requests::RequestedReport;
 /// Requesting this level also declares that the sender waits for the report. If
 /// [`Reporter::finish`] cannot send the report, it closes the connection to end that wait.
 pub const REFUSED_LEVEL: weida_core::CursorLevel = weida_core::CursorLevel::Application(0x3e00);
+
+/// The report level at which a consumer asks a queue to deliver a message again after a delay. The
+/// offset is that delay in milliseconds.
+pub const RETRY_LEVEL: weida_core::CursorLevel = weida_core::CursorLevel::Application(0x3e01);

@@ -53,10 +53,10 @@
 //!     }
 //! });
 //!
-//! // A request has no timeout of its own.
+//! // This waits up to 15 s for the whole reply.
 //! let requester = runtime.requester(tls.clone());
 //! requester.connect(&format!("{gateway}/devices")).await?;
-//! let reply: Vec<u8> = requester.request("status").await?.collect(1024).await?;
+//! let reply: Vec<u8> = requester.ask("7.fan", "on").await?;
 //!
 //! // A queue keeps each message until a consumer has acknowledged it.
 //! let jobs = runtime.queue_consumer(tls, ConsumerOptions::default().with_prefetch(16));
@@ -80,7 +80,7 @@
 //! | --- | --- |
 //! | Send a message and know that it arrived | [`Pusher::send_confirmed`] |
 //! | Receive messages | [`Puller::recv_message`], or [`Puller::messages`] for a `Stream` |
-//! | Ask and answer | [`Requester::request`] and [`IncomingRequest::respond`] |
+//! | Ask and answer | [`Requester::ask`] and [`IncomingRequest::respond`] |
 //! | Do that with tower | The module `service`, with the Cargo feature `tower` |
 //! | Broadcast by topic | [`Publisher`] and [`Subscriber`] |
 //! | Share jobs among workers | [`QueueProducer`] and [`QueueConsumer`] |
@@ -88,6 +88,7 @@
 //! | Keep a key across restarts | `Identity::load_or_create`, with [`ClientTls::with_identity`] |
 //! | Start before the other side | [`Pusher::connect_lazy`], which every client has |
 //! | Read headers and the time of arrival | [`Message::header`], [`Message::received_at`] |
+//! | Test a handler | [`testing::message`] |
 //! | Stop a service | [`Runtime::shutdown`], which waits for the accepted requests |
 //! | End the program | Return from `main`: the runtime [delivers what was sent](Runtime#ending) |
 //!
@@ -294,11 +295,16 @@ pub mod settings {
 pub mod streams {
     pub use weida_core::{Acknowledgement, CursorLevel, ErrorCode, ReportMode, StopReason};
 
-    pub use crate::cursor::{Cursors, REFUSED_LEVEL, Reporter};
+    pub use crate::cursor::{Cursors, REFUSED_LEVEL, RETRY_LEVEL, Reporter};
     pub use crate::cursor_set::CursorSet;
     pub use crate::dispatch::{Consumer, ConsumerId, CreditGrant, Incoming};
     pub use crate::stream::{Acceptor, Peer};
     pub use crate::transfer::{Acker, Delivery, OutgoingTransfer, ReplyStream, TransferFailure};
+}
+
+/// Messages for the unit tests of a handler. They need no runtime.
+pub mod testing {
+    pub use crate::transfer::{MessageOutcome, OutcomeHandle, test_message as message};
 }
 
 /// Constants of the wire protocol, and application-defined header fields.

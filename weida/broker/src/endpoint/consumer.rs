@@ -12,7 +12,9 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 use weida::extension_keys::{MISSED, REDELIVERED};
-use weida::{Acknowledgement, Consumer, Cursors, Error, REFUSED_LEVEL, ReportMode, codes};
+use weida::{
+    Acknowledgement, Consumer, Cursors, Error, REFUSED_LEVEL, RETRY_LEVEL, ReportMode, codes,
+};
 use weida_core::Fingerprint;
 
 use crate::codec::{Codec, Outgoing, RefusalAction};
@@ -171,7 +173,11 @@ impl<C: Codec> ConsumerTask<C> {
         let bytes = payload.len() as u64;
         let meta = meta
             .with_content_len(bytes)
-            .with_report([Acknowledgement::Processed.into(), REFUSED_LEVEL])
+            .with_report([
+                Acknowledgement::Processed.into(),
+                REFUSED_LEVEL,
+                RETRY_LEVEL,
+            ])
             .with_report_mode(ReportMode::FinalOnly);
         let mut transfer = match consumer.open(meta).await {
             Ok(transfer) => transfer,
@@ -226,6 +232,9 @@ impl<C: Codec> ConsumerTask<C> {
     /// Interprets a report that did not cover the payload.
     fn ending(&self, cursors: &Cursors) -> Ending {
         self.queue.counters.returned.fetch_add(1, Relaxed);
+        if let Some(millis) = cursors.offset(RETRY_LEVEL) {
+            return Ending::Settled(Verdict::RequeuedAfter(Duration::from_millis(millis)));
+        }
         match cursors.offset(REFUSED_LEVEL) {
             Some(code) => refusal::<C>(code),
             None if !self.is_gone() => Ending::Settled(Verdict::Requeued),
@@ -274,7 +283,8 @@ impl<C: Codec> ConsumerTask<C> {
                                             }
                                         }
                                         Verdict::Rejected | Verdict::Skipped | Verdict::Damaged => {}
-                                        Verdict::Requeued if state.is_known_to_fail(self.key, seq) => {}
+                                        Verdict::Requeued | Verdict::RequeuedAfter(_)
+                                            if state.is_known_to_fail(self.key, seq) => {}
                                         _ => has_returned = true,
                                     }
                                     match state.settle(self.key, seq, verdict, now) {

@@ -3,6 +3,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -99,6 +100,8 @@ pub(crate) enum Verdict {
     Interrupted,
     /// The consumer failed to process the message.
     Requeued,
+    /// The same, and the consumer has chosen the backoff.
+    RequeuedAfter(Duration),
     /// The message's header exceeds the consumer's limit.
     Misfit,
     /// The connection ended with the message in flight.
@@ -346,10 +349,13 @@ impl<C: Codec> QueueState<C> {
             Verdict::Released => {}
             // The entry marks the next delivery as a redelivery.
             Verdict::Interrupted => _ = group.failures.entry(seq).or_default(),
-            Verdict::Requeued => {
+            Verdict::Requeued | Verdict::RequeuedAfter(_) => {
                 let probing = &mut consumer.probing;
                 if let Some(attempts) = group.record_requeue(seq, probing, &self.limits, now) {
                     return Some(attempts);
+                }
+                if let Verdict::RequeuedAfter(delay) = verdict {
+                    group.retry_after(seq, delay, now);
                 }
             }
             Verdict::Misfit => {

@@ -139,8 +139,15 @@ impl Group {
             .max(first)
             .min(longest)
             .min(MAX_BACKOFF);
-        let retry_at = now + requeues.backoff;
-        requeues.retry_at = retry_at;
+        let backoff = requeues.backoff;
+        self.retry_after(seq, backoff, now);
+    }
+
+    /// Holds a message back for `delay`, in place of any earlier backoff.
+    pub(super) fn retry_after(&mut self, seq: u64, delay: Duration, now: Instant) {
+        self.end_backoff(seq);
+        let retry_at = now + delay.min(MAX_BACKOFF);
+        self.requeues(seq, now).retry_at = retry_at;
         self.retries.insert((retry_at, seq));
         self.retry_clock = now;
     }

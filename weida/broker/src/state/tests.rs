@@ -896,3 +896,21 @@ fn plain_queue_gives_way_until_its_consumer_is_back() {
     fixture.send("a", 2);
     assert_eq!(fixture.offer("a"), Err(OfferError::Full));
 }
+
+#[test]
+fn consumer_chooses_a_backoff_of_at_most_thirty_seconds() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 1);
+    let consumer = queue.attach(SHARED_GROUP, 1, "", u64::MAX);
+    assert_eq!(queue.receive(consumer), [0]);
+    for (asked, granted) in [(7, 7), (u64::MAX, 30), (1, 1)] {
+        let verdict = Verdict::RequeuedAfter(Duration::from_secs(asked));
+        queue.settle(consumer, &[0], verdict);
+        let due = queue.now + Duration::from_secs(granted);
+        assert_eq!(queue.state.retry_due(queue.now), Some(due));
+        assert!(queue.receive(consumer).is_empty());
+        queue.now = due;
+        queue.state.retry_due(due);
+        assert_eq!(queue.receive(consumer), [0]);
+    }
+}

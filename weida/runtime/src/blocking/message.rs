@@ -1,5 +1,7 @@
 //! A complete message that the receiver acknowledges.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use weida_core::Result;
 
@@ -32,6 +34,12 @@ impl Message {
     /// See [`weida::Message::ack`](crate::Message::ack) and the [module documentation](super).
     pub fn ack(self) -> Result<()> {
         self.wait.run(self.inner.ack())
+    }
+
+    /// Returns the message to its sender, with a delay. See
+    /// [`Acker::requeue_after`](crate::Acker::requeue_after).
+    pub fn requeue_after(self, delay: Duration) {
+        self.inner.requeue_after(delay);
     }
 
     /// Reports the message as processed without waiting. See

@@ -1,8 +1,9 @@
 //! Requesting side of REQ/REP: sends each request to one connected peer, round-robin.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use weida_core::Result;
+use weida_core::{Error, Result};
 
 use super::Requester;
 use crate::guard::RuntimeGuard;
@@ -18,6 +19,12 @@ pub struct ReqState {
 }
 
 impl Requester {
+    /// The timeout of [`ask`](Self::ask). It is longer than a gateway's own, so that the gateway's
+    /// answer arrives first.
+    pub const ASK_TIMEOUT: Duration = Duration::from_secs(15);
+    /// The largest reply that [`ask`](Self::ask) reads: 16 MiB.
+    pub const MAX_REPLY_BYTES: usize = 16 << 20;
+
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
         let dialer = Dialer::new(&runtime.pool, tls, None);
         Self {
@@ -71,6 +78,60 @@ impl Requester {
     /// Same as [`Peer::open`](crate::Peer::open).
     pub async fn open(&self, meta: TransferMeta) -> Result<(OutgoingTransfer, ReplyStream)> {
         stream::open_bi(&self.state.dialer, &meta).await
+    }
+
+    /// Sends `body` as a request with a topic, and returns the whole reply. Gives up after
+    /// [`ASK_TIMEOUT`](Self::ASK_TIMEOUT).
+    ///
+    /// ```no_run
+    /// # async fn f(devices: weida::Requester) -> weida::Result<()> {
+    /// let reply = devices.ask("7.fan", "on").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Expired`] at the timeout. The peer may have processed the request.
+    /// - [`Error::Protocol`] if the reply exceeds [`MAX_REPLY_BYTES`](Self::MAX_REPLY_BYTES).
+    /// - [`Error::Indeterminate`] if the reply was interrupted.
+    /// - Otherwise the same as [`Requester::request`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`Requester::request`].
+    pub async fn ask(&self, topic: impl Into<String>, body: impl AsRef<[u8]>) -> Result<Vec<u8>> {
+        let meta = TransferMeta::default().with_topic(topic.into());
+        self.ask_with(meta, body, Self::ASK_TIMEOUT).await
+    }
+
+    /// Like [`Requester::ask`], with metadata and another timeout.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Requester::ask`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`Requester::request`].
+    pub async fn ask_with(
+        &self,
+        meta: TransferMeta,
+        body: impl AsRef<[u8]>,
+        timeout: Duration,
+    ) -> Result<Vec<u8>> {
+        let exchange = async {
+            let reply = self.request_with(meta, body).await?;
+            // The peer has processed the request, so no error may look like a definite failure.
+            let payload = reply.collect(Self::MAX_REPLY_BYTES).await;
+            payload.map_err(|error| match error {
+                Error::LimitExceeded(None) => {
+                    Error::Protocol("the reply exceeds 16 MiB; read it with `request_with`".into())
+                }
+                _ => Error::Indeterminate,
+            })
+        };
+        let reply = self.dialer().shared().exec.timeout(timeout, exchange);
+        reply.await.unwrap_or(Err(Error::Expired))
     }
 
     /// Sends `body` as a request and waits for the start of the reply.

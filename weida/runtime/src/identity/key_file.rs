@@ -20,7 +20,8 @@ pub(super) fn load_or_create(path: &Path) -> Result<Identity> {
     let metadata = fs::metadata(path).map_err(|error| file_error("read", path, &error))?;
     let mode = metadata.permissions().mode() & 0o777;
     let name = path.display();
-    if mode & 0o077 != 0 {
+    // Kubernetes gives a mounted secret to a pod through its group.
+    if mode & 0o037 != 0 {
         return Err(Error::Tls(format!(
             "private key {name} is accessible to other users (mode {mode:04o}); run chmod 600 {name}"
         )));

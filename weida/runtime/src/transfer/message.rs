@@ -1,7 +1,8 @@
 //! A received message, and the report that acknowledges it.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -9,8 +10,8 @@ use tokio_util::task::TaskTracker;
 use weida_core::{Acknowledgement, CursorLevel, Error, Result, codes};
 
 use super::incoming::IncomingTransfer;
-use super::meta::IncomingMeta;
-use crate::cursor::{REFUSED_LEVEL, ReportReceipt, Reporter};
+use super::meta::{IncomingMeta, TransferMeta};
+use crate::cursor::{REFUSED_LEVEL, RETRY_LEVEL, ReportReceipt, Reporter};
 use crate::exec::poll_once;
 use crate::link::SendError;
 use crate::shared::RuntimeShared;
@@ -68,9 +69,72 @@ pub(crate) use impl_message_accessors;
 /// published message needs no acknowledgement.
 #[derive(Debug)]
 pub struct Message {
-    transfer: IncomingTransfer,
+    source: Source,
     payload: Bytes,
     acker: Acker,
+}
+
+#[derive(Debug)]
+enum Source {
+    Received(IncomingTransfer),
+    Test(Box<IncomingMeta>),
+}
+
+/// What a handler has done with a [test message](test_message).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MessageOutcome {
+    /// It was acknowledged.
+    Acknowledged,
+    /// It was requeued or dropped.
+    Requeued,
+    /// It was requeued with this delay.
+    RequeuedAfter(Duration),
+    /// It was rejected.
+    Rejected,
+}
+
+/// A handle that shows the outcome of a [test message](test_message).
+#[derive(Clone, Debug, Default)]
+pub struct OutcomeHandle(Arc<OnceLock<MessageOutcome>>);
+
+impl OutcomeHandle {
+    /// Returns the outcome, or `None` while the handler still has the message.
+    #[must_use]
+    pub fn get(&self) -> Option<MessageOutcome> {
+        self.0.get().copied()
+    }
+}
+
+/// Creates a message as if an anonymous peer had sent it, and a handle to its outcome.
+///
+/// ```
+/// use weida::testing::{self, MessageOutcome};
+///
+/// fn handle(reading: weida::Message) {
+///     match reading.topic() {
+///         Some("plant.7.temp") => reading.ack_pipelined(),
+///         _ => reading.requeue(),
+///     }
+/// }
+///
+/// let meta = weida::TransferMeta::default().with_topic("plant.7.temp");
+/// let (reading, outcome) = testing::message(meta, "21.5");
+/// handle(reading);
+/// assert_eq!(outcome.get(), Some(MessageOutcome::Acknowledged));
+/// ```
+pub fn test_message(meta: TransferMeta, payload: impl Into<Bytes>) -> (Message, OutcomeHandle) {
+    let outcome = OutcomeHandle::default();
+    let message = Message {
+        source: Source::Test(Box::new(IncomingMeta::for_test(meta))),
+        payload: payload.into(),
+        acker: Acker {
+            reporter: None,
+            listener: None,
+            handle: Some(outcome.clone()),
+        },
+    };
+    (message, outcome)
 }
 
 impl Message {
@@ -78,7 +142,7 @@ impl Message {
     /// payload has an allocation of its own.
     pub(crate) fn new(transfer: IncomingTransfer, payload: Vec<u8>, acker: Acker) -> Self {
         Self {
-            transfer,
+            source: Source::Received(transfer),
             payload: payload.into(),
             acker,
         }
@@ -86,7 +150,10 @@ impl Message {
 
     /// Returns the message's topic, headers, sender and other metadata.
     pub fn meta(&self) -> &IncomingMeta {
-        self.transfer.meta()
+        match &self.source {
+            Source::Received(transfer) => transfer.meta(),
+            Source::Test(meta) => meta,
+        }
     }
 
     pub(crate) fn bytes(&self) -> &Bytes {
@@ -131,6 +198,11 @@ impl Message {
         self.acker.requeue();
     }
 
+    /// Like [`requeue`](Self::requeue), with a delay. See [`Acker::requeue_after`].
+    pub fn requeue_after(self, delay: Duration) {
+        self.acker.requeue_after(delay);
+    }
+
     /// Reports that the message can never be processed. See [`Acker::reject`].
     ///
     /// ```no_run
@@ -165,9 +237,11 @@ pub(crate) trait AckListener: Send + Sync {
 /// Reports the outcome of one delivery to its sender, which frees a slot of a queue consumer's
 /// prefetch window. Dropping the acker [requeues](Self::requeue) the message.
 pub struct Acker {
-    reporter: Option<Reporter>,
+    /// `None` if the sender has requested no report, and once it has got one.
+    reporter: Option<(Reporter, Arc<RuntimeShared>)>,
     listener: Option<Arc<dyn AckListener>>,
-    shared: Arc<RuntimeShared>,
+    /// Set for a test message.
+    handle: Option<OutcomeHandle>,
 }
 
 #[derive(Clone, Copy)]
@@ -177,14 +251,31 @@ enum Outcome {
     /// The message is refused with this code.
     Refused(u64),
     Requeued,
+    RequeuedAfter(Duration),
+}
+
+impl Outcome {
+    const fn for_test(self) -> MessageOutcome {
+        match self {
+            Self::Processed(_) => MessageOutcome::Acknowledged,
+            Self::Refused(_) => MessageOutcome::Rejected,
+            Self::Requeued => MessageOutcome::Requeued,
+            Self::RequeuedAfter(delay) => MessageOutcome::RequeuedAfter(delay),
+        }
+    }
 }
 
 impl Acker {
+    /// The longest delay of [`requeue_after`](Self::requeue_after).
+    pub const MAX_DELAY: Duration = Duration::from_secs(30);
+
     pub(crate) fn new(transfer: &IncomingTransfer, listener: Option<Arc<dyn AckListener>>) -> Self {
+        let shared = transfer.connection_handle().shared();
+        let reporter = transfer.reporter();
         Self {
-            reporter: transfer.reporter(),
+            reporter: reporter.map(|reporter| (reporter, Arc::clone(shared))),
             listener,
-            shared: Arc::clone(transfer.connection_handle().shared()),
+            handle: None,
         }
     }
 
@@ -214,6 +305,13 @@ impl Acker {
         drop(self);
     }
 
+    /// Like [`requeue`](Self::requeue), but a queue waits for `delay` instead of its backoff. A longer
+    /// delay than [`MAX_DELAY`](Self::MAX_DELAY) is shortened to that. A gateway that pushes uses the
+    /// backoff of its route.
+    pub fn requeue_after(mut self, delay: Duration) {
+        self.finish(Outcome::RequeuedAfter(delay.min(Self::MAX_DELAY)), None);
+    }
+
     /// Returns a message that was not looked at. Unlike [`requeue`](Self::requeue), this does not
     /// count as a failed attempt.
     pub fn release(mut self) {
@@ -237,7 +335,7 @@ impl Acker {
     /// Returns whether the sender distinguishes a rejection from a requeue. A gateway does.
     pub fn can_reject(&self) -> bool {
         let reporter = self.reporter.as_ref();
-        reporter.is_some_and(|reporter| reporter.levels().contains(&REFUSED_LEVEL))
+        reporter.is_some_and(|(reporter, _)| reporter.levels().contains(&REFUSED_LEVEL))
     }
 
     fn confirmed(mut self, outcome: Outcome) -> impl Future<Output = Result<()>> + Send + use<> {
@@ -260,7 +358,10 @@ impl Acker {
         use Acknowledgement::{Accepted, Processed, TransportReceipt};
 
         let listener = self.listener.take();
-        let Some(mut reporter) = self.reporter.take() else {
+        if let Some(handle) = self.handle.take() {
+            handle.0.get_or_init(|| outcome.for_test());
+        }
+        let Some((mut reporter, shared)) = self.reporter.take() else {
             return listener.iter().for_each(|listener| listener.on_reported());
         };
         let tracked = listener
@@ -277,6 +378,9 @@ impl Acker {
                 }
                 Outcome::Refused(code) => drop(reporter.report(REFUSED_LEVEL, code).await),
                 Outcome::Requeued => {}
+                Outcome::RequeuedAfter(delay) => {
+                    drop(reporter.report(RETRY_LEVEL, delay.as_millis() as u64).await);
+                }
             }
             let receipt = reporter.end(waiter.is_some()).await;
             if let Some((waiter, receipt)) = waiter.zip(receipt) {
@@ -288,7 +392,7 @@ impl Acker {
             }
         });
         if poll_once(report.as_mut()).is_pending() {
-            self.shared.spawn_sender(report);
+            shared.spawn_sender(report);
         }
     }
 }

@@ -245,6 +245,30 @@ impl IncomingMeta {
         }
     }
 
+    /// Returns what an anonymous peer's `meta` becomes at a receiver, without a report.
+    pub(super) fn for_test(meta: TransferMeta) -> Self {
+        Self {
+            endpoint: None,
+            content_len: meta.content_len,
+            content_type: meta.content_type,
+            trace: meta.trace,
+            tracestate: meta.tracestate,
+            topic: meta.topic,
+            peer: None,
+            peer_chain: None,
+            sequence: None,
+            gap: None,
+            achieved: meta.achieved,
+            report: Vec::new(),
+            report_mode: meta.report_mode,
+            report_id: None,
+            segment: None,
+            layer: None,
+            producer: meta.producer.map(|key| *key.as_bytes()),
+            extensions: meta.extensions,
+        }
+    }
+
     /// Returns the value of an application-defined header field (key 64 or above).
     pub fn extension(&self, key: u64) -> Option<ExtensionValue<'_>> {
         self.extensions.as_extensions().get(key)

@@ -66,8 +66,12 @@ fn key_file_is_private_and_never_replaced() {
     assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 1);
 
     let set_mode = |mode| std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode));
-    set_mode(0o644).unwrap();
-    assert!(load().unwrap_err().to_string().contains("chmod 600"));
+    for mode in [0o644, 0o660] {
+        set_mode(mode).unwrap();
+        assert!(load().unwrap_err().to_string().contains("chmod 600"));
+    }
+    set_mode(0o440).unwrap();
+    assert_eq!(load().unwrap(), key);
     set_mode(0o600).unwrap();
     std::fs::write(&path, "damaged").unwrap();
     assert!(
@@ -155,4 +159,44 @@ async fn slow_calls_of_some_peers_do_not_stop_another() {
         assert_eq!(reply.unwrap().payload, "quick");
         assert_eq!(slow_calls.load(Ordering::Relaxed), expected);
     }
+}
+
+#[tokio::test]
+async fn ask_returns_the_whole_reply_or_times_out() {
+    let server = Server::start().await;
+    let replier = server.listener.replier("/x").unwrap();
+    let requester = client().requester(Trust::by_address());
+    requester.connect(&server.url("/x")).await.unwrap();
+    let answer = async {
+        let request = replier.accept().await.unwrap();
+        let topic = request.meta().topic.clone().unwrap();
+        request.respond(topic.repeat(100_000)).await.unwrap();
+    };
+    let (reply, ()) = tokio::join!(with_timeout(requester.ask("7.fan", "on")), answer);
+    assert_eq!(reply.unwrap(), "7.fan".repeat(100_000).as_bytes());
+
+    let timeout = std::time::Duration::from_millis(10);
+    let unanswered = requester.ask_with(TransferMeta::default(), "on", timeout);
+    assert!(matches!(unanswered.await, Err(Error::Expired)));
+}
+
+#[tokio::test]
+async fn test_message_shows_what_its_handler_has_done() {
+    use weida::testing::{self, MessageOutcome};
+
+    let new = || testing::message(TransferMeta::default().with_topic("a"), "1");
+    let (message, outcome) = new();
+    assert_eq!((message.topic(), message.payload()), (Some("a"), &b"1"[..]));
+    assert_eq!(outcome.get(), None);
+    message.ack().await.unwrap();
+    assert_eq!(outcome.get(), Some(MessageOutcome::Acknowledged));
+    let (message, outcome) = new();
+    message.reject().await.unwrap();
+    assert_eq!(outcome.get(), Some(MessageOutcome::Rejected));
+    let (message, outcome) = new();
+    message.requeue_after(std::time::Duration::MAX);
+    let longest = MessageOutcome::RequeuedAfter(weida::Acker::MAX_DELAY);
+    assert_eq!(outcome.get(), Some(longest));
+    let (_, outcome) = new();
+    assert_eq!(outcome.get(), Some(MessageOutcome::Requeued));
 }
