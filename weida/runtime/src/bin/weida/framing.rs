@@ -42,14 +42,26 @@ pub(crate) async fn write(
     } else {
         copy(payload, out, CHUNK_BYTES).await?
     };
-    let delimiter: &[u8] = match framing {
+    out.write_all(delimiter(framing)).await?;
+    out.flush().await?;
+    Ok(PrintOutcome::Complete(bytes))
+}
+
+/// Appends a complete payload with its delimiter.
+pub(crate) fn append(framing: Framing, payload: &[u8], out: &mut Vec<u8>) {
+    if framing == Framing::Length {
+        out.extend_from_slice(&(payload.len() as u64).to_be_bytes());
+    }
+    out.extend_from_slice(payload);
+    out.extend_from_slice(delimiter(framing));
+}
+
+const fn delimiter(framing: Framing) -> &'static [u8] {
+    match framing {
         Framing::Line => b"\n",
         Framing::Nul => b"\0",
         Framing::Raw | Framing::Length => b"",
-    };
-    out.write_all(delimiter).await?;
-    out.flush().await?;
-    Ok(PrintOutcome::Complete(bytes))
+    }
 }
 
 #[cfg(test)]
@@ -65,6 +77,11 @@ mod tests {
         let printed = write(framing, &mut &payload[..], &mut out, max_bytes)
             .await
             .unwrap();
+        if printed != PrintOutcome::TooLong {
+            let mut appended = Vec::new();
+            append(framing, payload, &mut appended);
+            assert_eq!(appended, out);
+        }
         (printed, out)
     }
 

@@ -13,6 +13,7 @@ mod keygen;
 mod lines;
 mod listen_addr;
 mod measure;
+mod output;
 mod pair;
 mod ping;
 mod request;
@@ -56,7 +57,13 @@ fn main() -> ExitCode {
 }
 
 fn run(command: &Command) -> Result<(), CliError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
+    // A subscriber has one connection, and would spend most of its time waking other threads.
+    let mut builder = if matches!(command, Command::Sub(_)) {
+        tokio::runtime::Builder::new_current_thread()
+    } else {
+        tokio::runtime::Builder::new_multi_thread()
+    };
+    let runtime = builder
         .enable_all()
         .build()
         .map_err(|error| CliError::io("start the Tokio runtime", error))?;

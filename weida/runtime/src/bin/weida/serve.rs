@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;
 use weida::{ClientTls, Identity, IncomingRequest, Listener, TransferMeta, Trust, UnixAddr};
@@ -17,6 +18,7 @@ use crate::client;
 use crate::exit::{CliError, transfer_error};
 use crate::lines::{StdinLines, send_and_print};
 use crate::listen_addr::ListenAddr;
+use crate::output::{Output, read_arrived};
 use crate::signal::shutdown_signal;
 use crate::text::{Escaped, status, to_stdout};
 
@@ -25,6 +27,8 @@ use crate::text::{Escaped, status, to_stdout};
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of transfers processed concurrently. Others wait in the endpoint's queue.
 const MAX_CONCURRENT_TRANSFERS: usize = 64;
+/// Maximum number of printed messages whose reports `--sink` sends together.
+const MAX_UNREPORTED: usize = 256;
 /// Size of the copy buffer for `--echo`.
 const ECHO_CHUNK_BYTES: usize = 8 * 1024;
 /// Size of the copy buffer for printing.
@@ -376,22 +380,47 @@ async fn print(
     copy_with_timeouts(payload, out, SINK_CHUNK_BYTES, STALL_TIMEOUT, Duration::MAX).await
 }
 
+/// Prints the pushed messages. Those that arrive together are written and then reported together.
 async fn sink(puller: weida::Puller) -> Result<(), CliError> {
-    let mut out = tokio::io::stdout();
+    let mut out = Output::new();
+    let mut unreported = Vec::new();
     loop {
-        let mut transfer = puller
-            .recv()
-            .await
-            .map_err(|error| CliError::weida(puller.path(), &error))?;
+        let received = if let Some(received) = puller.recv().now_or_never() {
+            received
+        } else {
+            flush_and_report(&mut out, &mut unreported).await?;
+            puller.recv().await
+        };
+        let mut transfer = received.map_err(|error| CliError::weida(puller.path(), &error))?;
         if let Some(topic) = &transfer.meta().topic {
-            status!("{}", Escaped(topic));
+            out.push_topic(topic);
         }
-        let copied = print(&mut transfer, &mut out).await;
-        let printed = copied.as_ref().ok().copied();
-        check_copy(copied)?;
-        end_line(&mut out).await?;
+        let (start, is_complete) = read_arrived(&mut transfer);
+        out.pending.extend_from_slice(&start);
+        let mut printed = Some(start.len() as u64);
+        if !is_complete {
+            flush_and_report(&mut out, &mut unreported).await?;
+            let copied = print(&mut transfer, &mut out.stdout).await;
+            printed = copied.as_ref().ok().map(|rest| start.len() as u64 + rest);
+            check_copy(copied)?;
+        }
+        out.pending.push(b'\n');
+        unreported.push((transfer, printed));
+        if out.is_full() || unreported.len() >= MAX_UNREPORTED {
+            flush_and_report(&mut out, &mut unreported).await?;
+        }
+    }
+}
+
+async fn flush_and_report(
+    out: &mut Output,
+    unreported: &mut Vec<(weida::IncomingTransfer, Option<u64>)>,
+) -> Result<(), CliError> {
+    out.flush().await.map_err(CliError::stdout)?;
+    for (transfer, printed) in unreported.drain(..) {
         send_report(&transfer, printed).await;
     }
+    Ok(())
 }
 
 /// Sends the report that the sender requested, if any: `Accepted` for a complete payload of

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tokio::io::AsyncWriteExt;
-use tokio::time::{Instant, timeout_at};
+use tokio::io::AsyncReadExt as _;
+use tokio::time::{Instant, timeout, timeout_at};
 use weida::{ForwardedKey, IncomingMeta, IncomingTransfer, PeerIdentity, Subscriber};
 
 use crate::args::SubArgs;
@@ -12,11 +12,15 @@ use crate::body::read_bounded;
 use crate::client;
 use crate::exit::{CliError, transfer_error};
 use crate::framing::{self, PrintOutcome};
+use crate::output::{Output, read_arrived};
 use crate::signal::shutdown_signal;
 use crate::text::{Escaped, status};
 
 /// Time without a first message after which a hint is printed.
 const HINT_DELAY: Duration = Duration::from_secs(3);
+
+/// How long a blocked stdout may delay the exit after a signal.
+const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Message printed when the connection is lost.
 const ON_LOSS: &str = "reconnecting; messages published in the meantime will be missed";
@@ -41,13 +45,25 @@ pub(crate) async fn run(args: &SubArgs) -> Result<(), CliError> {
         hint_at = Some(Instant::now() + HINT_DELAY);
     }
 
-    let mut out = tokio::io::stdout();
+    let mut out = Output::new();
     let mut printed = 0u64;
     let stop = shutdown_signal();
     tokio::pin!(stop);
     let mut failure = None;
     while args.count.is_none_or(|count| printed < count) {
-        let next = if failure.is_none() {
+        let arrived = subscriber.recv().now_or_never().and_then(Result::ok);
+        if arrived.is_none() || out.is_full() {
+            tokio::select! {
+                biased;
+                () = &mut stop => break,
+                flushed = out.flush() => flushed.map_err(CliError::stdout)?,
+            }
+        }
+        // The messages that arrived before a disconnect are still printed.
+        let next = if arrived.is_some() || failure.is_some() {
+            hint_at = None;
+            arrived
+        } else {
             tokio::select! {
                 biased;
                 () = &mut stop => break,
@@ -59,9 +75,6 @@ pub(crate) async fn run(args: &SubArgs) -> Result<(), CliError> {
                     Some(transfer.map_err(failed)?)
                 }
             }
-        } else {
-            // Print the messages that arrived before the disconnect.
-            subscriber.recv().now_or_never().and_then(Result::ok)
         };
         let Some(transfer) = next else {
             break;
@@ -73,6 +86,16 @@ pub(crate) async fn run(args: &SubArgs) -> Result<(), CliError> {
         }
     }
     let is_done = args.count.is_some_and(|count| printed >= count);
+    if is_done {
+        // The signal has not been received yet.
+        tokio::select! {
+            biased;
+            flushed = out.flush() => flushed.map_err(CliError::stdout)?,
+            () = &mut stop => {}
+        }
+    } else if let Ok(flushed) = timeout(LAST_FLUSH_TIMEOUT, out.flush()).await {
+        flushed.map_err(CliError::stdout)?;
+    }
     if let Some(error) = failure
         && !is_done
     {
@@ -108,7 +131,7 @@ async fn next_message(
 async fn print(
     args: &SubArgs,
     mut transfer: IncomingTransfer,
-    out: &mut tokio::io::Stdout,
+    out: &mut Output,
 ) -> Result<bool, CliError> {
     let topic = transfer
         .meta()
@@ -124,8 +147,22 @@ async fn print(
             Err(CliError::stdout(error))
         }
     };
-    if args.dial.json || args.with_topic {
-        let payload = match read_bounded(&mut transfer, args.max_bytes).await {
+    let is_line = args.dial.json || args.with_topic;
+    if !is_line {
+        out.push_topic(&topic);
+    }
+    let (start, is_complete) = read_arrived(&mut transfer);
+    let is_ready = is_complete && start.len() <= args.max_bytes;
+    if is_ready && !is_line {
+        framing::append(args.framing, &start, &mut out.pending);
+        return Ok(true);
+    }
+    if !is_ready {
+        out.flush().await.map_err(CliError::stdout)?;
+    }
+    let mut payload = start.as_slice().chain(&mut transfer);
+    if is_line {
+        let payload = match read_bounded(&mut payload, args.max_bytes).await {
             Ok(Some(payload)) => payload,
             Ok(None) => return Ok(report_too_long(&topic, args.max_bytes)),
             Err(error) => return lost(error),
@@ -135,12 +172,10 @@ async fn print(
         } else {
             json_line(transfer.meta(), payload).into_bytes()
         };
-        out.write_all(&line).await.map_err(CliError::stdout)?;
-        out.flush().await.map_err(CliError::stdout)?;
+        out.pending.extend_from_slice(&line);
         return Ok(true);
     }
-    status!("{}", Escaped(&topic));
-    match framing::write(args.framing, &mut transfer, out, args.max_bytes).await {
+    match framing::write(args.framing, &mut payload, &mut out.stdout, args.max_bytes).await {
         Ok(PrintOutcome::Complete(_)) => Ok(true),
         Ok(PrintOutcome::TooLong) => Ok(report_too_long(&topic, args.max_bytes)),
         Err(error) => lost(error),
