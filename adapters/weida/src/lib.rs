@@ -37,6 +37,7 @@ mod peer_path;
 mod routes;
 mod runtime;
 mod sites;
+mod wrong_reader;
 
 use weida_engine::adapter::AnyAdapter;
 

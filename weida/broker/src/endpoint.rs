@@ -9,7 +9,7 @@ mod producers;
 mod registration;
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -47,6 +47,8 @@ const MAX_EARLY_GRANTS: usize = 4096;
 const EARLY_GRANT_LIFETIME: Duration = Duration::from_secs(2);
 /// Interval between the periodic checks.
 const TICK: Duration = Duration::from_secs(1);
+/// How long after its SUBSCRIBE a peer without credit counts as a plain subscriber.
+const CREDIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping endpoint waits for the reports of the messages that it has sent.
 const STOP_GRACE: Duration = Duration::from_millis(100);
 
@@ -57,6 +59,7 @@ struct Subscriber {
     credit: Option<CreditGrant>,
     /// `None` while the peer may not consume. It is not told, and gets no messages.
     key: Option<ConsumerKey>,
+    since: Instant,
 }
 
 impl Subscriber {
@@ -101,6 +104,10 @@ struct Endpoint<C: Codec, H> {
     paths: BTreeMap<GroupId, (Arc<Acceptor>, DropGuard)>,
     subscribers: HashMap<(GroupId, ConsumerId), Vec<Subscriber>>,
     early_grants: HashMap<(GroupId, ConsumerId, String), (CreditGrant, Instant)>,
+    /// The peers that have subscribed at the path that only registers durable subscriptions.
+    unregistered: HashMap<ConsumerId, Consumer>,
+    /// The readers of the wrong kind that the host knows of.
+    reported: HashSet<ConsumerId>,
     consumers: JoinSet<ConsumerKey>,
     /// The consumer of each task. One that has unsubscribed stays while it holds messages.
     attached: HashMap<ConsumerKey, Consumer>,
@@ -201,6 +208,7 @@ async fn run<C: Codec, H: Host<C::Message>>(
             () = queue.loaded(), if !is_loaded => is_loaded = true,
             now = tick.tick() => {
                 endpoint.forget_stale(now);
+                endpoint.report_wrong_readers(now);
                 producers.refuse_waiting();
             }
             Ok(()) = room.changed() => {}
@@ -233,6 +241,8 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
             paths: BTreeMap::new(),
             subscribers: HashMap::new(),
             early_grants: HashMap::new(),
+            unregistered: HashMap::new(),
+            reported: HashSet::new(),
             consumers: JoinSet::new(),
             attached: HashMap::new(),
             unanswered: FairQueue::new(usize::MAX),
@@ -299,6 +309,10 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
             (Some(group), Incoming::Unsubscribed { id, filter }) => {
                 self.unsubscribe((group, id), filter.as_deref());
             }
+            (None, Incoming::Subscribed(consumer)) => {
+                self.unregistered.insert(consumer.id(), consumer);
+            }
+            (None, Incoming::Unsubscribed { id, .. }) => drop(self.unregistered.remove(&id)),
             // Dropping a stream or a flow stops it.
             _ => {}
         }
@@ -348,6 +362,7 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
             consumer,
             credit: early.map(|(credit, _)| credit),
             key: None,
+            since: Instant::now(),
         };
         if is_allowed {
             self.attach(group, &mut subscriber);
@@ -445,6 +460,31 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
         for id in Vec::from_iter(lost.map(|(id, _)| *id)) {
             self.unsubscribe(id, None);
         }
+    }
+
+    /// Reports the permitted peers whose subscriptions can get no message. A SUBSCRIBE has no answer,
+    /// so they cannot find that out themselves.
+    fn report_wrong_readers(&mut self, now: Instant) {
+        self.unregistered
+            .retain(|_, consumer| !consumer.is_connection_lost());
+        let subscribers = self.subscribers.values().flatten();
+        let without_credit = subscribers
+            .filter(|known| known.credit.is_none() && now >= known.since + CREDIT_TIMEOUT)
+            .map(|known| &known.consumer);
+        let mut wrong = HashSet::new();
+        for consumer in without_credit.chain(self.unregistered.values()) {
+            if !self.is_allowed(consumer) || !wrong.insert(consumer.id()) {
+                continue;
+            }
+            let peer = consumer.peer();
+            let queue = &self.queue;
+            *queue.wrong_reader.lock() = Some((now + 3 * TICK, peer));
+            if !self.reported.contains(&consumer.id()) {
+                self.host
+                    .on_wrong_reader(peer.as_ref(), &queue.path, queue.kind());
+            }
+        }
+        self.reported = wrong;
     }
 
     fn is_allowed(&self, consumer: &Consumer) -> bool {

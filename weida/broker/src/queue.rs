@@ -62,6 +62,8 @@ pub struct Queue<C: Codec = RawCodec> {
     /// Bounds the messages that are in memory to be dead-lettered.
     pub(crate) dead_letter_permits: Semaphore,
     pub(crate) counters: QueueCounters,
+    /// A peer whose subscription can get no message, and until when that is known.
+    pub(crate) wrong_reader: Mutex<Option<(Instant, Option<weida::PeerIdentity>)>>,
 }
 
 impl Queue {
@@ -104,6 +106,7 @@ impl<C: Codec> Queue<C> {
             loaded: CancellationToken::new(),
             dead_letter_permits: Semaphore::new(MAX_DEAD_LETTERING),
             counters: QueueCounters::default(),
+            wrong_reader: Mutex::default(),
         })
     }
 

@@ -48,6 +48,10 @@ pub trait AccessPolicy: Send + Sync + 'static {
     /// Reports a message or request at a visible path where no endpoint of its pattern takes it.
     fn on_unserved(&self, _connection: &AcceptedConnection, _path: &str) {}
 
+    /// Reports that a queue consumer reads a visible path with a publisher, which keeps nothing for it.
+    /// This is called once for a connection.
+    fn on_consumer_at_publisher(&self, _connection: &AcceptedConnection, _path: &str) {}
+
     /// Reports that a peer was refused or disconnected at a limit, with a description for operators.
     fn on_limit(&self, _description: &'static str) {}
 }
@@ -105,6 +109,7 @@ struct State {
     /// Whether the peer has opened enough streams to get the full stream limits.
     is_busy: bool,
     has_ended: bool,
+    has_reported_consumer: bool,
     /// Replaces the configured limits, if the connection has an account.
     credit: Option<Credit>,
 }
@@ -274,6 +279,16 @@ impl AcceptedConnection {
         let policy = &self.0.binding.policy;
         if policy.is_visible(self.peer(), path) {
             policy.on_unserved(self, path);
+        }
+    }
+
+    /// Reports that the peer grants credit to a publisher at `path`, unless the path is hidden.
+    pub(crate) fn report_consumer_at_publisher(&self, path: &str) {
+        let policy = &self.0.binding.policy;
+        if policy.is_visible(self.peer(), path)
+            && !std::mem::replace(&mut self.0.state.lock().has_reported_consumer, true)
+        {
+            policy.on_consumer_at_publisher(self, path);
         }
     }
 

@@ -34,6 +34,7 @@ use crate::errors::PATH_NOT_SERVED;
 use crate::link;
 use crate::listener::acl::ListenerAcl;
 use crate::listener::memory::{ConnectionMemory, PeerLogins, unnamed_keys};
+use crate::wrong_reader::WrongReader;
 
 const NO_MEMORY: &str = "this peer has used its share of the gateway's memory";
 
@@ -300,6 +301,12 @@ impl AccessPolicy for ListenerAccess {
         let peer = self.acl.peer(principal, Some(connection.remote_address()));
         let reason = Some(PATH_NOT_SERVED);
         peer.record_refusal(RefusedOp::Publish, RefusedCause::BadName, path, reason);
+    }
+
+    fn on_consumer_at_publisher(&self, connection: &AcceptedConnection, path: &str) {
+        if self.acl.is_subscribe_allowed(connection.peer(), path) {
+            WrongReader::ConsumerAtPublisher.warn(path, connection.peer());
+        }
     }
 
     fn on_denied(&self, denied: &DeniedAccess<'_>) {

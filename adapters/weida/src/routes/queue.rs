@@ -47,6 +47,7 @@ use crate::routes::headers::EnvelopeCodec;
 use crate::routes::route::WeidaRoute;
 use crate::routes::sent_state::SentState;
 use crate::runtime::RuntimeContext;
+use crate::wrong_reader::WrongReader;
 
 pub(super) type Queue = weida_broker::Queue<EnvelopeCodec>;
 
@@ -171,6 +172,9 @@ impl FanOut for QueueLease {
     }
 
     fn warning(&self) -> Option<String> {
+        if let Some(peer) = self.queue.wrong_reader() {
+            return Some(WrongReader::AtQueue(self.queue.kind()).describe(peer.as_ref()));
+        }
         let filter = self.queue.find_filter(mqtt_filter::is_suspect)?;
         Some(mqtt_filter::describe(&filter))
     }

@@ -22,6 +22,7 @@ use crate::errors::SendFailure;
 use crate::mqtt_filter;
 use crate::routes::headers::MetadataEncoder;
 use crate::routes::route::WeidaRoute;
+use crate::wrong_reader::WrongReader;
 
 /// Maximum number of deliveries that a sink takes from its route at once.
 const BATCH: usize = 64;
@@ -169,6 +170,9 @@ impl FanOut for Publishers {
     }
 
     fn warning(&self) -> Option<String> {
+        if let Some(peer) = self.plain.iter().find_map(|plain| plain.find_consumer()) {
+            return Some(WrongReader::ConsumerAtPublisher.describe(peer.as_ref()));
+        }
         let mut publishers = self.plain.iter();
         let filter = publishers.find_map(|plain| plain.find_filter(mqtt_filter::is_suspect));
         let filter = filter.or_else(|| self.gateways.find_filter(mqtt_filter::is_suspect))?;

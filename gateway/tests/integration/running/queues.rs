@@ -587,3 +587,33 @@ async fn filter_in_mqtt_spelling_is_reported_while_its_subscription_exists() {
     drop(subscriber);
     wait_until(|| warnings() == 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reader_of_the_wrong_kind_is_reported_while_it_is_subscribed() {
+    let live = "[[route]]\nname = 'live'\nfrom.weida = '/source'\nto.weida = '/live'";
+    let hub = Hub::run(&format!("{JOBS}\n{EVENTS}{live}"));
+    let warnings = || {
+        let status = hub.gateway.get("status");
+        let paths = status["paths"].as_array().unwrap().iter();
+        paths.filter(|path| path["warning"].is_string()).count()
+    };
+    let _right = (
+        hub.consumer("/jobs").await,
+        hub.try_consumer(new_peer(), "/events", Some("a")).await,
+    );
+    let consumer = hub.consumer("/live").await;
+    assert_eq!(hub.gateway.wait_for_log("WEI014")["path"], "/live");
+    let subscriber = hub.runtime.subscriber(new_peer());
+    subscriber.subscribe("").await.unwrap();
+    for path in ["/jobs", "/events"] {
+        let url = format!("{}{path}", hub.url);
+        subscriber.connect(&url).await.unwrap();
+    }
+    wait_until(|| warnings() == 3);
+    let status = hub.gateway.stdout_of("status");
+    for text in ["/live: the peer", "/jobs: the peer", "/events: the peer"] {
+        assert!(status.contains(text), "{status}");
+    }
+    drop((consumer, subscriber));
+    wait_until(|| warnings() == 0);
+}

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 use weida::{Acceptor, Acknowledgement, IncomingTransfer, Listener, PeerIdentity};
 
 use crate::codec::ReadError;
+use crate::queue::QueueKind;
 
 /// The listener on which a queue is served, with its access rules. `M` is the type of a message.
 ///
@@ -38,6 +39,9 @@ pub trait Host<M>: Clone + Send + Sync + 'static {
     /// Records a transfer that could not be read. If its producer cannot be told and will not
     /// resend it, `lost` has the parts of the message that are known.
     fn on_read_error(&self, _transfer: &IncomingTransfer, _error: ReadError, _lost: Option<M>) {}
+
+    /// Records that `peer` has subscribed in a way that gets no messages from a queue of this kind.
+    fn on_wrong_reader(&self, _peer: Option<&PeerIdentity>, _path: &str, _kind: QueueKind) {}
 
     /// Opens the inlet for the messages of producers. Without one, they enter the queue directly.
     fn inlet(&self) -> Option<Box<dyn Inlet<M>>> {

@@ -82,6 +82,14 @@ impl<C: Codec> Queue<C> {
         self.state.lock().find_filter(predicate)
     }
 
+    /// Returns a peer that is subscribed in a way that gets no messages from this queue, if there is
+    /// one. The peer is `None` if it is anonymous.
+    #[must_use]
+    pub fn wrong_reader(&self) -> Option<Option<weida::PeerIdentity>> {
+        let (until, peer) = (*self.wrong_reader.lock())?;
+        (Instant::now() < until).then_some(peer)
+    }
+
     /// Describes the durable subscriptions. The list is empty until the queue is loaded.
     #[must_use]
     pub fn subscriptions(&self) -> Vec<SubscriptionInfo> {

@@ -186,7 +186,14 @@ fn unsubscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -
 
 /// Handles CREDIT. The frame has no response and is ignored unless an acceptor serves the path.
 fn credit(connection: &ServedConnection, header: &CreditHeader<'_>) -> Option<Event> {
-    let queue = acceptor_queue(connection, header.endpoint)?;
+    let Some(queue) = acceptor_queue(connection, header.endpoint) else {
+        if let Some(EndpointHandler::Publisher) = connection.table().get(header.endpoint) {
+            connection
+                .access()?
+                .report_consumer_at_publisher(header.endpoint);
+        }
+        return None;
+    };
     let grant = CreditGrant {
         id: connection.id().into(),
         filter: header.filter.to_owned(),

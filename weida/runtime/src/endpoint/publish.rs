@@ -233,6 +233,14 @@ impl Publisher {
         self.state.attachment.path().find_filter(predicate)
     }
 
+    /// Returns the peer of a queue consumer that reads this path, if there is one. The peer is `None`
+    /// if it is anonymous. This visits every filter.
+    #[doc(hidden)]
+    pub fn find_consumer(&self) -> Option<Option<weida_core::PeerIdentity>> {
+        let connection = self.state.attachment.path().find_consumer()?;
+        Some(connection.peer())
+    }
+
     /// Returns whether there are subscribers, and all of them would miss a payload of this size
     /// because their queues are full.
     pub fn is_full(&self, payload_bytes: usize) -> bool {

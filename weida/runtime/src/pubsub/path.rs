@@ -140,6 +140,15 @@ impl PathSubscriptions {
         found.map(|(filter, _)| filter.to_string())
     }
 
+    /// Returns the connection of an admitted queue consumer, which tags its subscription.
+    pub(crate) fn find_consumer(&self) -> Option<Connection> {
+        let state = self.state.lock();
+        let is_consumer = |known: &Subscription| !known.declined && known.options.tag.is_some();
+        let mut members = state.members.iter().flatten();
+        let found = members.find(|member| member.filters.values().any(is_consumer))?;
+        Some(found.writer.connection().clone())
+    }
+
     pub(super) fn has_filter(&self, connection: ConnectionId, filter: &str) -> bool {
         self.options(connection, filter).is_some()
     }

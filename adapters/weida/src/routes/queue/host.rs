@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use tokio_util::sync::CancellationToken;
 use weida::{Acceptor, IncomingTransfer, PeerIdentity, codes};
-use weida_broker::{Host, Inlet, InletResult, ReadError};
+use weida_broker::{Host, Inlet, InletResult, QueueKind, ReadError};
 use weida_engine::{Ack, Envelope, SourceHandle, SourceMode};
 
 use crate::errors::NOT_AUTHORIZED;
@@ -13,6 +13,7 @@ use crate::listener::Listener;
 use crate::routes::route::WeidaRoute;
 use crate::routes::source::has_capacity;
 use crate::routes::source::inbound::{self, ReadErrorExt as _};
+use crate::wrong_reader::WrongReader;
 
 /// One configuration of a queue on one listener.
 #[derive(Clone)]
@@ -61,6 +62,10 @@ impl Host<Envelope> for QueueHost {
             let mut source = self.route.replay_source();
             source.reject(None, envelope, error.cause(), error.reason());
         }
+    }
+
+    fn on_wrong_reader(&self, peer: Option<&PeerIdentity>, path: &str, kind: QueueKind) {
+        WrongReader::AtQueue(kind).warn(path, peer);
     }
 
     fn inlet(&self) -> Option<Box<dyn Inlet<Envelope>>> {
