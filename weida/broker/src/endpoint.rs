@@ -388,7 +388,9 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
             if !is_shared && state.owner(group) != peer {
                 return None;
             }
-            state.attach(attachment, now)
+            let key = state.attach(attachment, now)?;
+            state.watch_progress(key, peer);
+            Some(key)
         });
         subscriber.apply_credit(&self.queue);
         if let Some(key) = subscriber.key {

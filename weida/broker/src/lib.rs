@@ -35,7 +35,7 @@ pub use self::endpoint::{
 };
 pub use self::message::{Message, RawCodec};
 pub use self::queue::{Commit, PendingCommits, Queue, QueueCounters, QueueKind};
-pub use self::state::{OfferError, QueueLimits, QueueStats, SubscriptionInfo};
+pub use self::state::{OfferError, QueueLimits, QueueStats, StuckConsumer, SubscriptionInfo};
 #[cfg(feature = "store")]
 pub use self::store::{DeadLetter, DiskStore};
 pub use self::store::{

@@ -15,6 +15,7 @@ mod group;
 mod log;
 mod overflow;
 mod producers;
+mod stuck;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -34,6 +35,7 @@ use self::group::Group;
 use self::log::Log;
 pub(crate) use self::overflow::Overflow;
 use self::producers::ProducerTable;
+pub use self::stuck::StuckConsumer;
 pub use self::subscriptions::SubscriptionInfo;
 pub(crate) use self::subscriptions::{Changes, RegisterError, subscription_path};
 use crate::codec::Codec;

@@ -27,6 +27,8 @@ pub enum IncidentKind {
     ClientIdShared,
     /// Messages have a field whose column was renamed or dropped.
     ColumnLost,
+    /// A consumer of a queue processes none of its messages.
+    ConsumerStuck,
     /// A listener or queue has refused something at a limit.
     LimitReached,
     /// Messages have expired in a queue.

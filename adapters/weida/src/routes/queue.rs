@@ -599,6 +599,15 @@ impl ActiveQueues {
             message: "messages expired in the queue and were discarded".into(),
             count: lease.queue.counters().expired.load(Relaxed),
         });
+        let stuck = leases.clone().filter_map(|lease| {
+            let consumer = lease.queue.stuck_consumer()?;
+            Some(Incident {
+                kind: IncidentKind::ConsumerStuck,
+                subject: Arc::clone(&lease.store.path),
+                message: admin::describe_stuck(&consumer).into(),
+                count: consumer.duration.as_secs(),
+            })
+        });
         let incidents = leases.map(|lease| {
             let (kind, cause, count) = if lease.queue.kind() == QueueKind::Subscriptions {
                 (
@@ -642,6 +651,7 @@ impl ActiveQueues {
             .chain(refusals)
             .chain(timeouts)
             .chain(mismatches)
+            .chain(stuck)
             .collect()
     }
 

@@ -114,6 +114,7 @@ impl AlarmCode {
         match kind {
             IncidentKind::ClientIdShared => Self::ClientIdShared,
             IncidentKind::ColumnLost => Self::ColumnLost,
+            IncidentKind::ConsumerStuck => Self::ConsumerStuck,
             IncidentKind::LimitReached => Self::LimitReached,
             IncidentKind::QueueTimeout => Self::QueueTimeout,
             IncidentKind::RowsSkipped => Self::RowsSkipped,
@@ -299,6 +300,14 @@ alarms! {
         "Start its consumer, or delete the subscription. `weida-gateway queues list` shows it.",
     )
     .after(30),
+    ConsumerStuck = warning(
+        "consumer_stuck",
+        "A program that consumes a queue has held several messages for two minutes without \
+         settling one, or has only requeued for that long.",
+        "Restart the consumer, or repair what it depends on. If its jobs take that long, give it a \
+         prefetch of 1.",
+    )
+    .lasting(60),
     QueueTimeout = warning(
         "queue_timeout",
         "Messages have expired in a queue, such as a site's, whose route has a `timeout`.",

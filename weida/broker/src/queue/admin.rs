@@ -7,7 +7,9 @@ use tokio::time::Instant;
 
 use super::Queue;
 use crate::codec::Codec;
-use crate::state::{GroupId, QueueLimits, QueueStats, SubscriptionInfo, subscription_path};
+use crate::state::{
+    GroupId, QueueLimits, QueueStats, StuckConsumer, SubscriptionInfo, subscription_path,
+};
 
 /// The events of a queue since it was created.
 #[derive(Debug, Default)]
@@ -50,6 +52,13 @@ impl<C: Codec> Queue<C> {
     #[must_use]
     pub fn unmatched_topic(&self) -> Option<String> {
         self.state.lock().unmatched_topic()
+    }
+
+    /// Returns a peer that has held several messages for two minutes without settling one, or has
+    /// only requeued for that long. Call this every few seconds, because it also takes the samples.
+    #[must_use]
+    pub fn stuck_consumer(&self) -> Option<StuckConsumer> {
+        self.state.lock().find_stuck(Instant::now())
     }
 
     /// Lets a full plain queue dead-letter its oldest messages instead of refusing new ones, and

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use weida_core::Fingerprint;
 
 use super::evidence::Probing;
+use super::stuck::Progress;
 use super::{GroupId, QueueState};
 use crate::codec::Codec;
 
@@ -38,7 +39,7 @@ pub(crate) struct Attachment {
 pub(super) struct ConsumerState {
     pub(super) attachment: Attachment,
     /// The key and instance name under which a later consumer replaces this one.
-    identity: Option<(Fingerprint, Option<String>)>,
+    pub(super) identity: Option<(Fingerprint, Option<String>)>,
     /// The consumers that this one replaces. To keep the order, it gets no messages until they have
     /// settled or returned theirs.
     predecessors: Vec<ConsumerKey>,
@@ -57,6 +58,8 @@ pub(super) struct ConsumerState {
     /// Whether it holds a suspected poison message, and must get no other.
     is_isolating: bool,
     probing: Probing,
+    /// `None` for a local consumer, which its program watches.
+    pub(super) progress: Option<Progress>,
 }
 
 /// The next step of a consumer's task.
@@ -133,6 +136,7 @@ impl<C: Codec> QueueState<C> {
             is_paused: false,
             is_isolating: false,
             probing: Probing::default(),
+            progress: None,
         };
         self.consumers.insert(self.next_consumer, consumer);
         Some(self.next_consumer)
@@ -317,6 +321,9 @@ impl<C: Codec> QueueState<C> {
         let group = self.groups.get_mut(&id)?;
         if !consumer.unsettled.contains(&seq) {
             return None;
+        }
+        if let Some(progress) = &mut consumer.progress {
+            progress.on_settled(verdict, now);
         }
         let max_attempts = self.limits.max_attempts;
         match verdict {

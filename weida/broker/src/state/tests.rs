@@ -8,6 +8,7 @@ use super::dispatch::{MAX_UNSETTLED, MAX_UNSETTLED_PER_CONNECTION};
 use super::evidence::{MIN_FAILING_TIME, RESTART_WITHIN, SAME_TOPIC_AFTER};
 use super::overflow::{EXCESS_MESSAGES, STALLED_AFTER};
 use super::producers::{MAX_NAMES_PER_KEY, MAX_RANGES};
+use super::stuck::STUCK_AFTER;
 use super::subscriptions::{MAX_PER_KEY, RegisterError};
 use super::*;
 use crate::codec::ProducerSequence;
@@ -912,5 +913,37 @@ fn consumer_chooses_a_backoff_of_at_most_thirty_seconds() {
         queue.now = due;
         queue.state.retry_due(due);
         assert_eq!(queue.receive(consumer), [0]);
+    }
+}
+
+#[test]
+fn consumer_is_stuck_if_it_holds_several_messages_or_only_requeues() {
+    for (prefetch, verdict, expected) in [
+        (1, None, None),
+        (2, None, Some(false)),
+        (u64::MAX, Some(Verdict::Done), None),
+        (u64::MAX, Some(Verdict::Requeued), Some(true)),
+    ] {
+        let mut queue = Fixture::new(false);
+        queue.send("a", 20);
+        let consumer = queue.attach(SHARED_GROUP, 1, "", prefetch);
+        queue.state.watch_progress(consumer, Some(key(1)));
+        let held = queue.receive(consumer);
+        let mut stuck = None;
+        for seq in held.iter().cycle().take(5) {
+            assert_eq!(stuck, None);
+            if let Some(verdict) = verdict {
+                queue.settle(consumer, &[*seq], verdict);
+            }
+            stuck = queue.state.find_stuck(queue.now);
+            queue.now += STUCK_AFTER / 4;
+        }
+        let found = stuck.map(|stuck| (stuck.peer, stuck.is_requeuing));
+        assert_eq!(
+            found,
+            expected.map(|is_requeuing| (Some(key(1)), is_requeuing))
+        );
+        queue.settle(consumer, &held[held.len() - 1..], Verdict::Done);
+        assert_eq!(queue.state.find_stuck(queue.now), None);
     }
 }

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use weida_broker::QueueStats;
+use weida_broker::{QueueStats, StuckConsumer};
+use weida_engine::Untrusted;
 use weida_engine::adapter::{QueueControl, QueueInfo, QueueKind};
 use weida_engine::metrics::{FloatGauge, Gauge, MetricsScope};
 
@@ -65,6 +66,24 @@ impl QueueMetrics {
             .iter()
             .for_each(|counter| counter.refresh(queue));
     }
+}
+
+/// Returns the message of the alarm for a stuck consumer.
+pub(super) fn describe_stuck(consumer: &StuckConsumer) -> String {
+    let name = match &consumer.name {
+        Some(name) => format!("the consumer {:?}", Untrusted(name)),
+        None => "a consumer".to_owned(),
+    };
+    let peer = match consumer.peer {
+        Some(key) => key.to_string(),
+        None => "an anonymous peer".to_owned(),
+    };
+    let problem = if consumer.is_requeuing {
+        "has requeued every message".to_owned()
+    } else {
+        format!("holds {} messages, and has settled none", consumer.messages)
+    };
+    format!("{name} of {peer} {problem} for over two minutes")
 }
 
 impl QueueControl for QueueLease {
