@@ -290,7 +290,10 @@ async fn program_asks_the_site_that_its_topic_names() {
     let (reply, ()) = with_timeout("the reply", async { tokio::join!(asked, answer) }).await;
     assert_eq!(reply, b"22");
     let unknown = with_timeout("the failure", ask("s8.meter.power")).await;
-    assert!(matches!(unknown, Err(weida::Error::NoReply)), "{unknown:?}");
+    assert!(
+        matches!(unknown, Err(weida::Error::UnknownEndpoint)),
+        "{unknown:?}"
+    );
     let excluded = with_timeout("the failure", ask("s7.valve.open")).await;
     assert!(
         matches!(excluded, Err(weida::Error::Rejected)),

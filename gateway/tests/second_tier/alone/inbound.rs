@@ -85,7 +85,7 @@ async fn failed_requests_end_with_an_error() {
         tokio::join!(request, fail_requests)
     })
     .await;
-    assert!(matches!(first, weida::Error::NoReply), "{first:?}");
+    assert!(matches!(first, weida::Error::UnknownEndpoint), "{first:?}");
     assert!(matches!(second, weida::Error::Rejected), "{second:?}");
     assert!(matches!(third, weida::Error::NoReply), "{third:?}");
 }

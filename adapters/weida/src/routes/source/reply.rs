@@ -146,7 +146,11 @@ struct PendingRequests {
 /// Sends the first reply. A plain requester cannot receive more.
 async fn send_reply(route: &WeidaRoute, request: IncomingRequest, outcome: Outcome) {
     let send = async {
-        match reply(outcome) {
+        let requests = route.settings().requests;
+        match reply(
+            outcome,
+            requests.is_some_and(|requests| requests.idempotent),
+        ) {
             Ok((meta, payload)) => {
                 let mut transfer = request.reply(meta).await?;
                 transfer.write_chunk(payload).await?;
@@ -164,7 +168,9 @@ async fn send_reply(route: &WeidaRoute, request: IncomingRequest, outcome: Outco
 
 /// Returns the reply for an outcome. If the destination is one-way, the reply is empty and carries
 /// the acknowledgement level that the message reached.
-fn reply(outcome: Outcome) -> Result<(TransferMeta, Bytes), ErrorCode> {
+///
+/// If the route `may_repeat` a request, the outcome is only that of the last attempt.
+fn reply(outcome: Outcome, may_repeat: bool) -> Result<(TransferMeta, Bytes), ErrorCode> {
     if let Outcome::Reply(reply) = &outcome {
         if reply.failure.is_none() {
             return Ok((
@@ -178,9 +184,9 @@ fn reply(outcome: Outcome) -> Result<(TransferMeta, Bytes), ErrorCode> {
     }
     Err(match RequestFailure::of(&outcome) {
         _ if outcome == Outcome::Refused(Refusal::Unsupported) => ErrorCode::Unsupported,
-        // The path is right, but the responder behind it is offline. A peer that the ACL denies
-        // does not get this far.
-        RequestFailure::UnknownEndpoint => ErrorCode::NoReply,
+        // An earlier attempt may have reached a responder that has gone since.
+        RequestFailure::UnknownEndpoint if may_repeat => ErrorCode::NoReply,
+        RequestFailure::UnknownEndpoint => ErrorCode::UnknownEndpoint,
         RequestFailure::Rejected | RequestFailure::TooLarge => ErrorCode::Rejected,
         RequestFailure::NoReply | RequestFailure::Indeterminate => ErrorCode::NoReply,
     })
@@ -197,7 +203,7 @@ mod tests {
         for (outcome, code) in [
             (
                 Outcome::Dropped(DropCause::NoSubscriber),
-                ErrorCode::NoReply,
+                ErrorCode::UnknownEndpoint,
             ),
             (
                 Outcome::Refused(Refusal::Unsupported),
@@ -219,7 +225,9 @@ mod tests {
             ),
             (Outcome::Unavailable, ErrorCode::NoReply),
         ] {
-            assert_eq!(reply(outcome).err(), Some(code));
+            assert_eq!(reply(outcome, false).err(), Some(code));
         }
+        let repeated = reply(Outcome::Dropped(DropCause::NoSubscriber), true);
+        assert_eq!(repeated.err(), Some(ErrorCode::NoReply));
     }
 }
