@@ -1,5 +1,5 @@
-//! A complete service beside a gateway. It reads temperatures durably, asks a device that is too
-//! warm to cool down, streams the readings to browsers, and ends cleanly on SIGTERM.
+//! A complete service beside a gateway. It stores each temperature once, asks a device that is
+//! too warm to cool down, streams the readings to browsers, and ends cleanly on SIGTERM.
 //!
 //! `docs/guides/rust-service.md` has the gateway's configuration.
 //!
@@ -10,7 +10,10 @@
 #![expect(clippy::print_stdout, reason = "the example prints what it does")]
 #![expect(clippy::disallowed_methods, reason = "a program spawns its own tasks")]
 
+use std::collections::HashSet;
 use std::convert::Infallible;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
 use std::time::Duration;
 
 use axum::Router;
@@ -25,13 +28,13 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida::{
     ClientTls, ConsumerOptions, Identity, Message, QueueConsumer, Requester, Runtime,
-    RuntimeConfig, TransferMeta, Trust,
+    RuntimeConfig, Trust,
 };
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const MAX_DEGREES: f64 = 24.5;
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long HTTP clients may take to read the end of their streams.
 const HTTP_GRACE: Duration = Duration::from_secs(2);
 
@@ -40,6 +43,33 @@ struct Service {
     commands: Requester,
     events: broadcast::Sender<Event>,
     stop: CancellationToken,
+}
+
+/// A stand-in for a database table whose primary key is the ID of the message.
+struct Table {
+    file: File,
+    ids: HashSet<String>,
+}
+
+impl Table {
+    fn open(path: &str) -> io::Result<Self> {
+        let mut options = File::options();
+        let mut file = options.read(true).append(true).create(true).open(path)?;
+        let mut rows = String::new();
+        file.read_to_string(&mut rows)?;
+        let ids = rows.lines().filter_map(|row| row.split(' ').next());
+        let ids = ids.map(str::to_owned).collect();
+        Ok(Self { file, ids })
+    }
+
+    /// Adds a row unless its ID exists, like `INSERT ... ON CONFLICT DO NOTHING`.
+    fn insert(&mut self, id: &str, row: &str) -> io::Result<()> {
+        if self.ids.insert(id.to_owned()) {
+            self.file.write_all(format!("{id} {row}\n").as_bytes())?;
+            self.file.sync_data()?;
+        }
+        Ok(())
+    }
 }
 
 #[tokio::main]
@@ -79,7 +109,7 @@ async fn main() -> Result<()> {
     // acknowledgements.
     drop(readings);
     let (_, ()) = tokio::join!(timeout(HTTP_GRACE, http), runtime.shutdown());
-    Ok(result?)
+    result
 }
 
 /// Returns a token that SIGTERM or Ctrl-C cancels.
@@ -99,48 +129,43 @@ fn stop_on_signal() -> Result<CancellationToken> {
 
 impl Service {
     /// Handles readings until the service stops. A signal does not interrupt the current one.
-    async fn consume(&self, readings: &QueueConsumer) -> weida::Result<()> {
+    async fn consume(&self, readings: &QueueConsumer) -> Result<()> {
+        let mut table = Table::open("readings.txt")?;
         while let Some(reading) = self.stop.run_until_cancelled(readings.recv()).await {
-            self.handle(reading?).await;
+            self.handle(reading?, &mut table).await?;
         }
         Ok(())
     }
 
-    async fn handle(&self, reading: Message) {
+    async fn handle(&self, reading: Message, table: &mut Table) -> Result<()> {
         let Ok(degrees) = String::from_utf8_lossy(reading.payload()).parse::<f64>() else {
             // No later attempt could succeed, so the gateway keeps it as a dead letter.
-            return drop(reading.reject());
+            drop(reading.reject());
+            return Ok(());
         };
         let device = reading.topic().and_then(|topic| topic.split('.').nth(1));
         let device = device.unwrap_or_default();
+        let row = format!("{} {degrees}", device.escape_debug());
+        // A reading can arrive twice, but it keeps its ID.
+        table.insert(reading.id().ok_or("the sender is no gateway")?, &row)?;
         if degrees > MAX_DEGREES {
-            match self.cool(device).await {
-                Ok(reply) => println!("device {device:?} replied {reply:?}"),
+            match self.commands.ask(format!("{device}.fan"), "on").await {
+                Ok(reply) => println!(
+                    "device {device:?} replied {:?}",
+                    String::from_utf8_lossy(&reply)
+                ),
                 Err(error) => {
                     println!("device {device:?} did not reply: {error}");
-                    // The reading returns after a backoff. Others are handled meanwhile.
-                    return reading.requeue();
+                    // The readings of other devices are handled meanwhile.
+                    reading.requeue_after(RETRY_DELAY);
+                    return Ok(());
                 }
             }
         }
-        let event = Event::default().data(format!("{} {degrees}", device.escape_debug()));
         // This fails only if no browser is connected.
-        drop(self.events.send(event));
+        drop(self.events.send(Event::default().data(row)));
         reading.ack_pipelined();
-    }
-
-    /// Sends a command to a device, and returns its reply.
-    async fn cool(&self, device: &str) -> Result<String> {
-        let meta = TransferMeta::default().with_topic(format!("{device}.fan"));
-        let ask = async {
-            self.commands
-                .request_with(meta, "on")
-                .await?
-                .collect(1024)
-                .await
-        };
-        let reply = timeout(COMMAND_TIMEOUT, ask).await??;
-        Ok(String::from_utf8(reply)?)
+        Ok(())
     }
 }
 

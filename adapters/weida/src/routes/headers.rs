@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use weida::extension_keys::{ARRIVAL, HEADER_TYPES, HEADERS, HOPS, LABEL, LIFETIME, VIA};
+use weida::extension_keys::{
+    ARRIVAL, DELIVERY_COUNT, HEADER_TYPES, HEADERS, HOPS, LABEL, LIFETIME, MESSAGE_ID, VIA,
+};
 use weida::{
     ExtensionItem, ExtensionValue, ExtensionsBuf, IncomingMeta, TraceContext, TransferMeta,
 };
@@ -23,8 +25,8 @@ use weida_engine::message::identity::CLIENT_ID_HEADERS;
 use weida_engine::message::limits::MAX_CONTENT_TYPE_BYTES;
 use weida_engine::message::reserved::SUBSCRIPTION_HEADER;
 use weida_engine::{
-    DropCause, Envelope, GatewayId, HeaderType, Headers, Outcome, Reply, SessionRef, Topic, Trace,
-    Via, WEIDA,
+    Delivery, DropCause, Envelope, GatewayId, HeaderType, Headers, Outcome, Reply, SessionRef,
+    Topic, Trace, Via, WEIDA,
 };
 
 use super::topic::{destination_topic, shorten};
@@ -61,6 +63,17 @@ impl<'a> MetadataEncoder<'a> {
     pub(crate) fn encode(&mut self, envelope: &Envelope) -> Result<TransferMeta, SendFailure> {
         let topic = destination_topic(self.config, envelope)?;
         self.encode_with_topic(envelope, topic)
+    }
+
+    /// Like [`encode`](Self::encode), with the fields by which the receiver recognizes a repeat.
+    pub(crate) fn encode_push(&mut self, delivery: &Delivery) -> Result<TransferMeta, SendFailure> {
+        let mut meta = self.encode(&delivery.envelope)?;
+        set_id(&mut meta, &delivery.envelope);
+        if delivery.attempt > 0 {
+            let count = u64::from(delivery.attempt) + 1;
+            insert(&mut meta.extensions, DELIVERY_COUNT, count);
+        }
+        Ok(meta)
     }
 
     pub(crate) fn encode_with_topic(
@@ -122,6 +135,7 @@ impl Codec for EnvelopeCodec {
         let origin = encode_origin(&envelope.via, listener(&envelope.session));
         let mut meta = encode(envelope, topic.map(str::to_owned), origin)?;
         set_arrival(&mut meta, envelope);
+        set_id(&mut meta, envelope);
         Some(Outgoing::new(meta, envelope.payload.clone()))
     }
 
@@ -257,6 +271,10 @@ pub(crate) fn encode_reply(reply: &Reply) -> Option<TransferMeta> {
 /// Adds the time at which the first gateway received the message.
 fn set_arrival(meta: &mut TransferMeta, envelope: &Envelope) {
     insert(&mut meta.extensions, ARRIVAL, envelope.arrival_nanos());
+}
+
+fn set_id(meta: &mut TransferMeta, envelope: &Envelope) {
+    insert(&mut meta.extensions, MESSAGE_ID, &*envelope.id.to_string());
 }
 
 fn fits_frame(headers: &Headers) -> bool {

@@ -338,6 +338,57 @@ async fn service_example_serves_browsers_and_loses_nothing_in_a_deployment() {
     assert!(line.await.is_some(), "{:?}", service.stdout());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn service_example_stores_each_reading_once_although_both_sides_are_killed() {
+    let guide = include_str!("../../../../docs/guides/rust-service.md");
+    let tables = &guide[guide.find("[[listener]]\nname = \"weida\"").unwrap()..];
+    let tables = tables.split_once("```").unwrap().0;
+    let tables = tables.replace("127.0.0.1:7443", &free_address().to_string());
+    let mut gateway = Gateway::run(&base_config(&tables)).await;
+    let start = async |gateway: &Gateway| {
+        let service = Process::builder(bin("examples/service").unwrap())
+            .args([&gateway.weida, "127.0.0.1:0"])
+            .current_dir(gateway.path(""));
+        let service = service.spawn().await.unwrap();
+        service.wait_for_line("listening", TIMEOUT).await.unwrap();
+        service
+    };
+    let publish = async |gateway: &Gateway, device: &str, degrees: &str| {
+        let mut client = raw_mqtt::Client::connect(gateway.mqtt_port, "").await;
+        let topic = format!("plant/{device}/temp");
+        client
+            .send(&raw_mqtt::publish(&topic, 1, degrees.as_bytes()))
+            .await;
+        client.expect_bytes(&raw_mqtt::puback(1)).await;
+    };
+
+    // The device is offline, so the service stores this reading and never acknowledges it.
+    let mut service = start(&gateway).await;
+    publish(&gateway, "hot", "30").await;
+    for kills_gateway in [false, true] {
+        service
+            .wait_for_line("did not reply", TIMEOUT)
+            .await
+            .unwrap();
+        service.kill().unwrap();
+        if kills_gateway {
+            gateway.process.kill().unwrap();
+            gateway.restart().await;
+        }
+        service = start(&gateway).await;
+    }
+    service
+        .wait_for_line("did not reply", TIMEOUT)
+        .await
+        .unwrap();
+    for _ in 0..2 {
+        publish(&gateway, "cool", "20").await;
+    }
+    let table = || std::fs::read_to_string(gateway.path("readings.txt")).unwrap();
+    weida_testkit::wait_until(|| table().matches(" cool 20").count() == 2).await;
+    assert_eq!(table().matches(" hot 30").count(), 1);
+}
+
 #[test]
 fn programs_of_the_daily_tasks_have_at_most_20_lines_in_main() {
     for example in [

@@ -617,3 +617,37 @@ async fn reader_of_the_wrong_kind_is_reported_while_it_is_subscribed() {
     drop((consumer, subscriber));
     wait_until(|| warnings() == 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeat_has_the_same_id_and_time_also_after_a_restart() {
+    let mut hub = Hub::run(&format!("{JOBS}\n{EVENTS}"));
+    let jobs = hub.consumer("/jobs").await;
+    let events = hub.try_consumer(new_peer(), "/events", Some("a")).await;
+    let consumers = [jobs, events.unwrap()];
+    hub.producer("/jobs").await.send(b"1").await.unwrap();
+    hub.push("/in", "1").await;
+    let identify = |message: &weida::Message| {
+        let id = message.id().unwrap().to_owned();
+        (id, message.received_at().unwrap())
+    };
+    let mut known = Vec::new();
+    let mut held = Vec::new();
+    for consumer in &consumers {
+        let first = expect(consumer, "1").await;
+        let identity = identify(&first);
+        assert_eq!(first.delivery_count(), 1);
+        first.requeue();
+        let second = expect(consumer, "1").await;
+        assert_eq!(
+            (&identify(&second), second.delivery_count()),
+            (&identity, 2)
+        );
+        known.push(identity);
+        held.push(second);
+    }
+    assert_ne!(known[0].0, known[1].0);
+    hub.restart();
+    for (consumer, identity) in consumers.iter().zip(known) {
+        assert_eq!(identify(&expect(consumer, "1").await), identity);
+    }
+}

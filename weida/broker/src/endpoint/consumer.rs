@@ -11,7 +11,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
-use weida::extension_keys::{MISSED, REDELIVERED};
+use weida::extension_keys::{DELIVERY_COUNT, MISSED, REDELIVERED};
 use weida::{
     Acknowledgement, Consumer, Cursors, Error, REFUSED_LEVEL, RETRY_LEVEL, ReportMode, codes,
 };
@@ -161,11 +161,12 @@ impl<C: Codec> ConsumerTask<C> {
             return self.unsent(Ending::Rejected(DeadLetterCause::Unencodable));
         };
         let Outgoing { mut meta, payload } = outgoing;
-        for (key, value) in [
-            (REDELIVERED, notice.is_redelivery.into()),
-            (MISSED, notice.missed),
+        for (key, value, default) in [
+            (REDELIVERED, notice.is_redelivery.into(), 0),
+            (DELIVERY_COUNT, notice.redeliveries + 1, 1),
+            (MISSED, notice.missed, 0),
         ] {
-            if value > 0 {
+            if value != default {
                 // This fails only if the codec has set the key itself.
                 let _: Result<(), _> = meta.extensions.insert(key, &u64::into(value));
             }

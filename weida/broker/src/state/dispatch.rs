@@ -76,6 +76,8 @@ pub(crate) enum Work<M> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Notice {
     pub(crate) is_redelivery: bool,
+    /// The earlier deliveries since the queue was loaded.
+    pub(crate) redeliveries: u64,
     pub(crate) missed: u64,
 }
 
@@ -295,8 +297,13 @@ impl<C: Codec> QueueState<C> {
         {
             bytes += self.log.row(seq).map_or(0, |row| u64::from(row.size));
             batch.push((seq, self.log.cached(seq)));
+            let redeliveries = group.failures.get_mut(&seq).map_or(0, |failures| {
+                failures.redeliveries += 1;
+                failures.redeliveries
+            });
             notices.push(Notice {
-                is_redelivery: seq < self.restored_end || group.failures.contains_key(&seq),
+                redeliveries,
+                is_redelivery: seq < self.restored_end || redeliveries > 0,
                 missed: group.notice_for(seq),
             });
         }

@@ -79,6 +79,8 @@ pub(super) struct Owner {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Failures {
     pub(super) requeues: Option<Requeues>,
+    /// How often the message was delivered again.
+    pub(super) redeliveries: u64,
     /// How often the message's header was too large for a consumer.
     pub(super) misfits: u32,
     /// How often a connection ended with the message in flight.

@@ -29,3 +29,7 @@ pub const PRODUCER_SEQUENCE: u64 = 79;
 pub const ARRIVAL: u64 = 82;
 /// The tag of the SUBSCRIBE that a delivery is for. [`Consumer::open`](crate::Consumer::open) sets it.
 pub const SUBSCRIPTION_TAG: u64 = 83;
+/// A text that stays the same when a gateway delivers the message again.
+pub const MESSAGE_ID: u64 = 84;
+/// The number of this delivery, if it is not the first.
+pub const DELIVERY_COUNT: u64 = 85;

@@ -51,6 +51,16 @@ macro_rules! impl_message_accessors {
             self.meta().header(name)
         }
 
+        /// Returns the ID by which a repeat can be recognized. See [`IncomingMeta::id`].
+        pub fn id(&self) -> Option<&str> {
+            self.meta().id()
+        }
+
+        /// Returns the number of this delivery. See [`IncomingMeta::delivery_count`].
+        pub fn delivery_count(&self) -> u64 {
+            self.meta().delivery_count()
+        }
+
         /// Returns when the first gateway received the message. See
         /// [`IncomingMeta::received_at`].
         pub fn received_at(&self) -> Option<::std::time::SystemTime> {

@@ -135,7 +135,8 @@ impl IncomingMeta {
     }
 
     /// Returns when the first gateway received the message, by that gateway's clock and accurate to
-    /// a millisecond. The time that the message has waited in a queue or spool does not change it.
+    /// a millisecond. The time that the message has waited in a queue or spool does not change it,
+    /// and neither does a restart of the gateway.
     ///
     /// Returns `None` for a reply, and for a message that has passed no gateway.
     pub fn received_at(&self) -> Option<SystemTime> {
@@ -171,6 +172,26 @@ impl IncomingMeta {
             value: hops.next()?,
             relays: hops.collect(),
         })
+    }
+
+    /// Returns the ID that a gateway has given a message of a queue, a durable subscription or a push.
+    /// Store it with the result of your work, to recognize a repeat. It has at most 33 bytes.
+    ///
+    /// Once the gateway has stored the message, the ID stays the same over redeliveries and restarts.
+    /// Two copies have different IDs only if the gateway has received the message twice, or repeats a
+    /// push that was accepted, to restore the order of its key. The former happens if the message's
+    /// source sends it again, because it has missed the gateway's acknowledgement.
+    ///
+    /// Returns `None` for a published message, and for a sender that is not a gateway.
+    pub fn id(&self) -> Option<&str> {
+        self.text(keys::MESSAGE_ID)
+    }
+
+    /// Returns how often the sender has delivered this message, counting this time. The count is not
+    /// stored, so it may start again at 1 when the sender restarts.
+    pub fn delivery_count(&self) -> u64 {
+        let count = self.extension(keys::DELIVERY_COUNT);
+        count.and_then(|value| value.as_uint()).unwrap_or(1)
     }
 
     /// Returns whether a queue may have delivered this message before, so that its work may have

@@ -114,7 +114,13 @@ impl QueueStore<Envelope> for GatewayStore {
         self.storage.has_provisional_times()
     }
 
-    fn append(&self, messages: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
+    fn append(&self, mut messages: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
+        // The next process would derive a slightly different time. A route has pinned it already.
+        for (_, message) in &mut messages {
+            if message.arrival.is_none() {
+                Arc::make_mut(message).pin_arrival();
+            }
+        }
         if messages
             .iter()
             .any(|(_, message)| message.deliver_by.is_some())

@@ -224,7 +224,7 @@ impl<'a> PushState<'a> {
             if self.sink.end_if_overdue(&delivery) {
                 continue;
             }
-            let mut meta = match encoder.encode(&delivery.envelope) {
+            let mut meta = match encoder.encode_push(&delivery) {
                 Ok(meta) => meta,
                 Err(failure) => {
                     failure.complete(&self.sink, delivery.id, &self.url);
