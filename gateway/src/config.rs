@@ -46,6 +46,7 @@ pub use self::load::{
     AdminLocation, ConfigFiles, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location,
     credential_files, load, load_files, load_for_start, load_offline, load_text,
 };
+pub(crate) use self::machine::{ControlGroup, limiting_group};
 pub(crate) use self::peers::is_peer_name;
 pub(crate) use self::process::state_directory;
 pub use self::process::{COPY_FOLDER, GatewayTable, StoreEngine, StoreSettings, SyncMode};

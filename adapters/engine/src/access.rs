@@ -3,3 +3,4 @@
 pub mod account;
 pub mod acl;
 pub mod auth;
+pub mod sockets;

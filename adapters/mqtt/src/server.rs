@@ -84,7 +84,7 @@ impl MqttServer {
                 .admission
                 .set_limits(&config.limits, context.config.max_sessions());
             let inherited = cx.sockets.inherited(&context.name);
-            let socket = BoundSocket::new(&context.config, inherited, cx)?;
+            let socket = BoundSocket::new(context, inherited, cx)?;
             let (handle, listener_task) = ListenerHandle::new(state, socket);
             server.listeners().push(handle);
             listeners.push(listener_task);

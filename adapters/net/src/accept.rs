@@ -3,6 +3,7 @@
 //! | Step | Item |
 //! | --- | --- |
 //! | Accept connections, own their tasks, and drain them | [`AcceptLoop`] |
+//! | Bound the kernel's buffers | [`BoundedSocket`] |
 //! | Find the client's address, and apply its limits | [`admit`], [`ProxyProtocol`] |
 //! | Start only as many handshakes as can finish | [`wait_for_turn`] |
 //! | Explain a failed TLS handshake | [`tls_rejection()`] |
@@ -12,23 +13,24 @@ mod client;
 mod proxy_header;
 mod proxy_protocol;
 mod sessions;
+mod socket;
 mod tls_rejection;
 mod turn;
 
 use std::io::{self, Error, ErrorKind};
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, warn};
 use weida_engine::access::auth::Admission;
+use weida_engine::access::sockets::SocketLimits;
 
 pub use self::client::{Client, ProxyError, admit};
 pub use self::proxy_protocol::ProxyProtocol;
 pub use self::sessions::{SessionCounter, SessionLimits, SessionPermit};
+pub use self::socket::BoundedSocket;
 pub use self::tls_rejection::tls_rejection;
 pub use self::turn::{SocketWatch, has_input, wait_for_turn};
 
@@ -45,23 +47,22 @@ pub trait Accept: Send + Sync {
     /// An accepted socket with the address of its peer.
     type Connection: Send;
 
+    /// Bounds the buffers of the connections that wait to be accepted.
+    fn limit_backlog(&self, limits: &SocketLimits);
+
     /// Accepts a connection. The future must be cancel safe.
-    fn accept(&self) -> impl Future<Output = io::Result<Self::Connection>> + Send;
+    fn accept(
+        &self,
+        limits: &SocketLimits,
+    ) -> impl Future<Output = io::Result<Self::Connection>> + Send;
 }
 
-impl Accept for TcpListener {
-    type Connection = (TcpStream, SocketAddr);
-
-    fn accept(&self) -> impl Future<Output = io::Result<Self::Connection>> + Send {
-        Self::accept(self)
-    }
-}
-
-/// The limits that leave new connections in the kernel's backlog.
-#[derive(Debug, Clone, Copy)]
+/// The limits that leave new connections in the kernel's backlog, and those of their sockets.
+#[derive(Debug, Clone)]
 pub struct AcceptLimits {
     max_connections: usize,
     delay: Option<Duration>,
+    sockets: SocketLimits,
 }
 
 impl AcceptLimits {
@@ -71,6 +72,7 @@ impl AcceptLimits {
         Self {
             max_connections: max_sessions.saturating_add(admission.max_evictable() + MAX_EXCESS),
             delay: admission.accept_delay(),
+            sockets: admission.socket_limits(),
         }
     }
 }
@@ -107,6 +109,7 @@ impl AcceptLoop<'_> {
         limits: impl Fn() -> AcceptLimits,
         serve: impl FnMut(A::Connection) -> F,
     ) -> io::Result<usize> {
+        socket.limit_backlog(&limits().sockets);
         let mut connections = JoinSet::new();
         let result = tokio::select! {
             biased;
@@ -165,7 +168,7 @@ impl AcceptLoop<'_> {
                     log_panic(joined);
                     continue;
                 }
-                accepted = socket.accept(), if !is_full => accepted,
+                accepted = socket.accept(&limits.sockets), if !is_full => accepted,
             };
             let error = match accepted {
                 Ok(connection) => {

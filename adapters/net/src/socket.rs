@@ -16,6 +16,7 @@ use tracing::debug;
 
 use self::user_timeout::UserTimeout;
 use crate::Progress;
+use crate::accept::BoundedSocket;
 
 /// The unsent bytes at which a write waits. With the kernel's default of megabytes, a client could
 /// not see for minutes whether a slow line still moves.
@@ -38,7 +39,7 @@ pub(crate) const MAX_UNSENT: usize = 16 << 10;
 /// The end of the process resets a socket that was not dropped.
 #[derive(Debug)]
 pub struct Socket {
-    stream: TcpStream,
+    stream: BoundedSocket,
     is_write_blocked: bool,
     /// Whether nothing has arrived since the last write.
     is_unanswered: bool,
@@ -51,6 +52,12 @@ pub struct Socket {
 
 impl From<TcpStream> for Socket {
     fn from(socket: TcpStream) -> Self {
+        BoundedSocket::without_limits(socket).into()
+    }
+}
+
+impl From<BoundedSocket> for Socket {
+    fn from(socket: BoundedSocket) -> Self {
         if let Err(error) = limit_unsent(&socket) {
             debug!(%error, "failed to limit the send buffer");
         }
@@ -167,11 +174,7 @@ impl Socket {
         self.check_aborted()?;
         self.user_timeout.poll(self.stream.as_fd(), cx);
         self.is_unanswered = true;
-        let stream = Pin::new(&mut self.stream);
-        let written = match data {
-            [bytes] => stream.poll_write(cx, bytes),
-            _ => stream.poll_write_vectored(cx, data),
-        };
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, data);
         self.set_write_blocked(written.is_pending());
         if let (Poll::Ready(Ok(bytes)), Some(unflushed)) = (&written, &mut self.unflushed) {
             *unflushed += bytes;

@@ -1,16 +1,39 @@
 //! Reads the limits of memory, disk and open files that the operating system sets for this process.
 
 use std::fs::read_to_string;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Returns the memory of the machine, or the limit of the control group if that is lower.
 pub(super) fn memory() -> Option<u64> {
-    let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let total = read_column("/proc/meminfo", "MemTotal:", 0).map(|kib| kib.saturating_mul(1024));
-    cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
-        .into_iter()
-        .chain(total)
-        .min()
+    limiting_group()
+        .map(|group| group.limit)
+        .or_else(total_memory)
+}
+
+fn total_memory() -> Option<u64> {
+    read_column("/proc/meminfo", "MemTotal:", 0).map(|kib| kib.saturating_mul(1024))
+}
+
+/// A control group with a memory limit.
+#[derive(Debug)]
+pub(crate) struct ControlGroup {
+    limit: u64,
+    folder: PathBuf,
+}
+
+impl ControlGroup {
+    /// Returns the memory of the group's sockets, if the kernel reports it.
+    pub(crate) fn socket_bytes(&self) -> Option<u64> {
+        let v1 = || read_column(self.folder.join("memory.kmem.tcp.usage_in_bytes"), "", 0);
+        read_column(self.folder.join("memory.stat"), "sock ", 0).or_else(v1)
+    }
+}
+
+/// Returns the control group that allows this process less memory than the machine has.
+pub(crate) fn limiting_group() -> Option<ControlGroup> {
+    let groups = read_to_string("/proc/self/cgroup").ok()?;
+    let group = lowest_group(&groups, Path::new("/sys/fs/cgroup"))?;
+    (group.limit < total_memory().unwrap_or(u64::MAX)).then_some(group)
 }
 
 /// Returns the hard limit on open files, to which the process raises its soft limit at startup.
@@ -29,17 +52,18 @@ pub(super) fn disk_size(path: &Path) -> Option<u64> {
 
 /// Finds the line of `file` that starts with `label`, and parses its whitespace-separated column
 /// `index`.
-fn read_column(file: &str, label: &str, index: usize) -> Option<u64> {
+fn read_column(file: impl AsRef<Path>, label: &str, index: usize) -> Option<u64> {
     let text = read_to_string(file).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(label))?;
     line.split_whitespace().nth(index)?.parse().ok()
 }
 
-/// Returns the lowest memory limit of the process's control groups and their ancestors.
+/// Returns the one with the lowest memory limit among the process's control groups and their
+/// ancestors.
 ///
 /// In a container, the group's path may not exist because the group is mounted as the root.
-fn cgroup_limit(groups: &str, mount: &Path) -> Option<u64> {
-    let limit = |line: &str| {
+fn lowest_group(groups: &str, mount: &Path) -> Option<ControlGroup> {
+    let lowest = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
         let file = match controllers {
             "" => "memory.max",
@@ -47,13 +71,18 @@ fn cgroup_limit(groups: &str, mount: &Path) -> Option<u64> {
             _ => return None,
         };
         let ancestors = Path::new(group.trim_start_matches('/')).ancestors();
-        let files = ancestors.map(|group| mount.join(controllers).join(group).join(file));
-        // A group without a limit has `max`, which does not parse.
-        files
-            .filter_map(|file| read_to_string(file).ok()?.trim().parse::<u64>().ok())
-            .min()
+        let limited = ancestors.filter_map(|group| {
+            let folder = mount.join(controllers).join(group);
+            // A group without a limit has `max`, which does not parse.
+            let limit = read_column(folder.join(file), "", 0)?;
+            Some(ControlGroup { limit, folder })
+        });
+        limited.min_by_key(|group| group.limit)
     };
-    groups.lines().filter_map(limit).min()
+    groups
+        .lines()
+        .filter_map(lowest)
+        .min_by_key(|group| group.limit)
 }
 
 #[cfg(test)]
@@ -61,12 +90,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_the_memory_limit_of_a_unit_slice_or_container() {
+    fn finds_the_memory_limit_and_the_sockets_of_a_unit_slice_or_container() {
         let mount = tempfile::tempdir().unwrap();
         for (file, limit) in [
             ("slice/memory.max", "500\n"),
             ("slice/small/memory.max", "300\n"),
             ("slice/free/memory.max", "max\n"),
+            ("slice/memory.stat", "anon 9\nsock_throttled 1\nsock 50\n"),
+            ("slice/free/memory.stat", "sock 5\n"),
+            ("memory/memory.kmem.tcp.usage_in_bytes", "70\n"),
             ("memory/memory.limit_in_bytes", "700\n"),
         ] {
             let file = mount.path().join(file);
@@ -74,12 +106,17 @@ mod tests {
             std::fs::write(file, limit).unwrap();
         }
         for (groups, limit) in [
-            ("0::/slice/small\n", Some(300)),
-            ("0::/slice/free\n", Some(500)),
+            ("0::/slice/small\n", Some((300, None))),
+            ("0::/slice/free\n", Some((500, Some(50)))),
             ("0::/\n", None),
-            ("5:cpu:/slice\n4:memory:/docker/7\n0::/\n", Some(700)),
+            (
+                "5:cpu:/slice\n4:memory:/docker/7\n0::/\n",
+                Some((700, Some(70))),
+            ),
         ] {
-            assert_eq!(cgroup_limit(groups, mount.path()), limit, "{groups}");
+            let group = lowest_group(groups, mount.path());
+            let found = group.map(|group| (group.limit, group.socket_bytes()));
+            assert_eq!(found, limit, "{groups}");
         }
     }
 }

@@ -20,7 +20,7 @@ use weida_engine::Pressure;
 use weida_engine::adapter::pressure::PressureLevel;
 
 use crate::allocator::{release_free_memory, release_on_parked_workers};
-use crate::config::MemoryLimits;
+use crate::config::{ControlGroup, MemoryLimits, limiting_group};
 use crate::monitor::GatewayState;
 use crate::telemetry::process_metrics::anonymous_bytes;
 
@@ -128,7 +128,9 @@ fn sample(
     let mut until_next = Duration::ZERO;
     let runtime = Handle::current();
     let mut releases = ReleaseSchedule::new(Instant::now());
-    let accounts = state.bans().security().accounts();
+    let security = state.bans().security();
+    let accounts = security.accounts();
+    let group = limiting_group();
     let set_route_pressure = |level| {
         for route in state.routes().iter() {
             route.set_pressure(level);
@@ -142,12 +144,18 @@ fn sample(
         };
         let limits = **limits.load();
         until_next = sample_interval(used, limits);
-        accounts.set_free_memory(free_bytes(used, limits));
+        let sockets = group.as_ref().and_then(ControlGroup::socket_bytes);
+        let sockets = sockets.unwrap_or(0);
+        let high = usize::try_from(limits.high).unwrap_or(usize::MAX);
+        let reserved = sockets.max(security.sockets().excess(high) as u64);
+        accounts.set_free_memory(free_bytes(used + reserved, limits));
         let before = pressure.level();
-        let level = next_level(before, used, limits);
+        // Sockets are not emptied at the highest level, so they alone must not prolong it.
+        let with_sockets = next_level(PressureLevel::None, used + sockets, limits);
+        let level = next_level(before, used, limits).max(with_sockets);
         if level != before {
             pressure.set(level);
-            log_level(level, used, limits);
+            log_level(level, used + sockets, limits);
         }
         // Set again at every check, because a reload may have added routes.
         if level.max(before) > PressureLevel::None {

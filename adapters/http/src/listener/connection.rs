@@ -12,7 +12,6 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -20,7 +19,9 @@ use weida_engine::Rejection;
 use weida_engine::access::auth::Permit;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_net::TlsClient;
-use weida_net::accept::{ProxyError, SocketWatch, admit, tls_rejection, wait_for_turn};
+use weida_net::accept::{
+    BoundedSocket, ProxyError, SocketWatch, admit, tls_rejection, wait_for_turn,
+};
 
 use super::handler;
 use super::login::Session;
@@ -52,11 +53,11 @@ pub(super) struct Connection {
 
 pub(super) async fn serve(
     listener: Arc<ListenerState>,
-    mut stream: TcpStream,
+    mut stream: BoundedSocket,
     peer: SocketAddr,
     stop: CancellationToken,
 ) {
-    weida_net::configure_socket(&stream);
+    weida_net::configure_socket(&*stream);
     let settings = listener.settings();
     let deadline = Instant::now() + settings.handshake_timeout();
     let proxies = &settings.options.proxy_protocol;

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
 use tracing::warn;
+use weida_engine::access::sockets::SocketLimits;
 use weida_engine::adapter::InheritedSocket;
 use weida_net::accept::Accept;
 use weida_net::configure_socket;
@@ -73,10 +74,16 @@ impl Acceptor {
 impl Accept for Acceptor {
     type Connection = (Stream, ClientAddr);
 
-    async fn accept(&self) -> io::Result<(Stream, ClientAddr)> {
+    fn limit_backlog(&self, limits: &SocketLimits) {
+        if let Self::Tcp(listener) = self {
+            listener.limit_backlog(limits);
+        }
+    }
+
+    async fn accept(&self, limits: &SocketLimits) -> io::Result<(Stream, ClientAddr)> {
         match self {
             Self::Tcp(listener) => {
-                let (socket, remote) = listener.accept().await?;
+                let (socket, remote) = Accept::accept(listener, limits).await?;
                 Ok((Stream::Plain(socket), ClientAddr::Net(remote)))
             }
             Self::Unix(listener, _) => {
@@ -173,6 +180,8 @@ mod tests {
     use std::time::Duration;
 
     use socket2::SockRef;
+    use weida_engine::access::auth::Admission;
+    use weida_engine::config::Limits;
 
     use super::*;
 
@@ -183,11 +192,12 @@ mod tests {
             panic!("expected an IP address");
         };
         let _client = tokio::net::TcpStream::connect(addr).await.unwrap();
-        let (Stream::Plain(accepted), _) = acceptor.accept().await.unwrap() else {
+        let limits = Admission::new(&Limits::default(), 1).socket_limits();
+        let (Stream::Plain(accepted), _) = acceptor.accept(&limits).await.unwrap() else {
             panic!("expected a plain TCP stream");
         };
         assert!(accepted.nodelay().unwrap());
-        let accepted = SockRef::from(&accepted);
+        let accepted = SockRef::from(&*accepted);
         assert!(accepted.keepalive().unwrap());
         let time = accepted.tcp_keepalive_time().unwrap();
         assert_eq!(time, Duration::from_secs(60));

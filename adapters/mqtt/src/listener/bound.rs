@@ -8,10 +8,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{field, info, info_span};
 use weida_engine::ComponentContext;
 use weida_engine::adapter::{ComponentError, InheritedSocket, MaybeBound};
-use weida_net::accept::{AcceptLimits, AcceptLoop};
+use weida_net::accept::{Accept as _, AcceptLimits, AcceptLoop};
 
 use super::acceptor::Acceptor;
-use super::context::ListenerState;
+use super::context::{ListenerState, ServerContext};
 use super::handshake::serve_connection;
 use crate::config::{Bind, Listener};
 use crate::error::RunError;
@@ -28,12 +28,15 @@ impl BoundSocket {
     /// Binds the listener's address, unless the service manager has passed a socket for it. At
     /// startup, a listener that has run before may get its address later.
     pub(crate) fn new(
-        config: &Listener,
+        server: &ServerContext,
         inherited: Option<InheritedSocket>,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
+        let config = &server.config;
         let error = match open(config, inherited) {
             Ok((acceptor, addr)) => {
+                // A fleet can connect while the stored sessions are restored.
+                acceptor.limit_backlog(&server.admission.socket_limits());
                 let acceptor = MaybeBound::Bound(acceptor);
                 return Ok(Self { acceptor, addr });
             }

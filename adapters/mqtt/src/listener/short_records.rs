@@ -12,16 +12,16 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::AsyncWrite;
-use tokio::net::TcpStream;
 use tokio_rustls::rustls::ProtocolVersion;
 use tokio_rustls::server::TlsStream;
+use weida_net::accept::BoundedSocket;
 
 /// The least plaintext per record for which a client can ask.
 const RECORD_BYTES: usize = 512;
 
 /// Like [`AsyncWrite::poll_write`]. The caller must flush.
 pub(super) fn poll_write(
-    tls: &mut TlsStream<TcpStream>,
+    tls: &mut TlsStream<BoundedSocket>,
     cx: &mut Context<'_>,
     bytes: &[u8],
 ) -> Poll<io::Result<usize>> {

@@ -5,18 +5,19 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio_rustls::server::TlsStream;
 use weida_net::WebSocket;
+use weida_net::accept::BoundedSocket;
 
 use super::short_records;
 
 /// A byte stream to a client.
 #[derive(Debug)]
 pub(crate) enum Stream {
-    Plain(TcpStream),
+    Plain(BoundedSocket),
     Unix(UnixStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<TlsStream<BoundedSocket>>),
     /// WebSocket over one of the other transports.
     WebSocket(Box<WebSocket<Self>>),
 }
@@ -33,7 +34,7 @@ impl Stream {
         #[cfg(target_os = "linux")]
         if let Self::Plain(socket) = self {
             // On failure, the ACK is only delayed by 40 ms.
-            let _: io::Result<()> = socket2::SockRef::from(socket).set_tcp_quickack(true);
+            let _: io::Result<()> = socket.set_quickack(true);
         }
     }
 }

@@ -55,7 +55,7 @@ impl MqttServer {
             sockets.push(if unchanged {
                 None
             } else {
-                Some(BoundSocket::new(&context.config, None, cx)?)
+                Some(BoundSocket::new(context, None, cx)?)
             });
         }
         Ok(PreparedConfig {

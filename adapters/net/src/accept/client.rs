@@ -7,11 +7,11 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use futures_util::FutureExt as _;
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 use weida_engine::access::auth::{Admission, AdmitError, Permit};
 
+use super::BoundedSocket;
 use super::proxy_header::{self, ProxyHeader};
 use super::proxy_protocol::ProxyProtocol;
 
@@ -52,7 +52,7 @@ pub enum ProxyError {
 ///
 /// Not cancel safe: a part of the header may have been read.
 pub async fn admit(
-    socket: &mut TcpStream,
+    socket: &mut BoundedSocket,
     peer: SocketAddr,
     proxies: &ProxyProtocol,
     admission: &Arc<Admission>,
@@ -83,7 +83,7 @@ pub async fn admit(
 
 /// Reads a PROXY header, and returns the client that it names.
 async fn read_header(
-    socket: &mut TcpStream,
+    socket: &mut BoundedSocket,
     peer: SocketAddr,
 ) -> Result<Option<SocketAddr>, ProxyError> {
     // With Nagle's algorithm, the load balancer's next write waits for the ACK of the header.
@@ -129,7 +129,7 @@ mod tests {
     use std::time::Duration;
 
     use tokio::io::AsyncWriteExt;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
     use weida_engine::config::Limits;
 
     use super::*;
@@ -142,7 +142,8 @@ mod tests {
         let mut sender = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let (mut socket, peer) = listener.accept().await.unwrap();
+        let (socket, peer) = listener.accept().await.unwrap();
+        let mut socket = BoundedSocket::without_limits(socket);
         let proxies = serde_json::from_value(serde_json::json!([listed])).unwrap();
         let admission = Admission::new(&Limits::default(), 1);
         let deadline = Instant::now() + Duration::from_secs(30);

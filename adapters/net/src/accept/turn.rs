@@ -2,16 +2,17 @@
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
-use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
 use socket2::SockRef;
 use tokio::io::{AsyncWrite, Join, join};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use weida_engine::access::auth::Permit;
+
+use super::BoundedSocket;
 
 /// Calls [`Permit::wait_for_turn`] for a TCP connection on which the client sends first.
 ///
@@ -52,12 +53,12 @@ async fn input_closed(socket: &TcpStream) {
 
 /// A handle to a socket that a library reads and writes. It keeps the socket open.
 #[derive(Debug, Clone)]
-pub struct SocketWatch(Arc<OwnedWriteHalf>);
+pub struct SocketWatch(Arc<BoundedSocket<OwnedWriteHalf>>);
 
 impl SocketWatch {
     /// Returns the handle, and the stream to use in place of `socket`.
     #[must_use]
-    pub fn new(socket: TcpStream) -> (Self, Join<OwnedReadHalf, Self>) {
+    pub fn new(socket: BoundedSocket) -> (Self, Join<BoundedSocket<OwnedReadHalf>, Self>) {
         let (read, write) = socket.into_split();
         let watch = Self(Arc::new(write));
         (watch.clone(), join(read, watch))
@@ -65,11 +66,7 @@ impl SocketWatch {
 
     /// Waits until the peer has closed its half of the connection. This method is cancel safe.
     pub async fn input_closed(&self) {
-        input_closed(self.socket()).await;
-    }
-
-    fn socket(&self) -> &TcpStream {
-        (*self.0).as_ref()
+        input_closed(&self.0).await;
     }
 }
 
@@ -87,13 +84,7 @@ impl AsyncWrite for SocketWatch {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        loop {
-            ready!(self.socket().poll_write_ready(cx))?;
-            match self.socket().try_write_vectored(slices) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                written => return Poll::Ready(written),
-            }
-        }
+        self.0.poll_send(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -105,7 +96,7 @@ impl AsyncWrite for SocketWatch {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(SockRef::from(self.socket()).shutdown(Shutdown::Write))
+        Poll::Ready(self.0.shut_down())
     }
 }
 
@@ -125,7 +116,8 @@ mod tests {
         let mut client = TcpStream::connect(listener.local_addr().unwrap())
             .await
             .unwrap();
-        let (watch, mut stream) = SocketWatch::new(listener.accept().await.unwrap().0);
+        let socket = BoundedSocket::without_limits(listener.accept().await.unwrap().0);
+        let (watch, mut stream) = SocketWatch::new(socket);
         client.write_all(&[1, 2]).await.unwrap();
         assert_eq!(stream.read_u8().await.unwrap(), 1);
         assert!(watch.input_closed().now_or_never().is_none());

@@ -80,7 +80,7 @@ mod tests {
     async fn option(socket: &mut Socket) -> Option<Duration> {
         let silence = CHECK_INTERVAL + Duration::from_secs(1);
         timeout(silence, socket.read_u8()).await.unwrap_err();
-        SockRef::from(&socket.stream).tcp_user_timeout().unwrap()
+        SockRef::from(&*socket.stream).tcp_user_timeout().unwrap()
     }
 
     #[tokio::test(start_paused = true)]

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{Domain, Socket, Type};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::Binding;
 use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
-use weida_net::accept::{AcceptLimits, AcceptLoop};
+use weida_net::accept::{AcceptLimits, AcceptLoop, BoundedSocket};
 
 use super::access::ListenerAccess;
 
@@ -74,7 +74,7 @@ impl TcpFallback {
 
     fn serve(
         &self,
-        stream: TcpStream,
+        stream: BoundedSocket,
         mut address: SocketAddr,
     ) -> impl Future<Output = ()> + use<> {
         address.set_ip(address.ip().to_canonical());
@@ -90,7 +90,7 @@ impl TcpFallback {
             let Some(Ok(Some(evicted))) = ended.run_until_cancelled(admitted).await else {
                 return;
             };
-            weida_net::configure_socket(&stream);
+            weida_net::configure_socket(&*stream);
             let lifetime = async {
                 if timeout_at(deadline, ended.cancelled()).await.is_err()
                     && access.forget_tunnel(address)

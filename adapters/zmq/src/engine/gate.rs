@@ -5,7 +5,9 @@
 
 use std::any::Any;
 use std::fmt::Debug;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::os::fd::BorrowedFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +23,27 @@ pub(crate) trait Gate: Debug + Send + Sync {
     /// Returns how long to pause before the next accept.
     fn accept_delay(&self) -> Option<Duration>;
 
+    /// Bounds the kernel's buffers of the connections that wait at a TCP `listener`.
+    fn limit_backlog(&self, listener: BorrowedFd<'_>);
+
+    /// Bounds the kernel's buffers of a TCP `socket` that `listener` has just accepted.
+    fn limit_buffers(
+        &self,
+        listener: BorrowedFd<'_>,
+        socket: BorrowedFd<'_>,
+    ) -> Box<dyn GatedBuffers>;
+
     /// Admits a connection before its handshake. `None` closes it.
     fn admit(self: Arc<Self>, remote: Option<SocketAddr>) -> Option<Box<dyn GatedConnection>>;
+}
+
+/// The kernel's buffers of one TCP socket, whose sizes follow its reads and writes.
+pub(crate) trait GatedBuffers: Debug + Send + Sync {
+    /// Records that `bytes` were read.
+    fn record_read(&self, socket: BorrowedFd<'_>, bytes: usize);
+
+    /// Writes the start of `data` without waiting, and returns the number of bytes.
+    fn write(&self, socket: BorrowedFd<'_>, data: &[IoSlice<'_>]) -> io::Result<usize>;
 }
 
 /// A gate's view of one connection. It is dropped when the connection closes.

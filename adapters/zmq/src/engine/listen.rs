@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::fs::{DirBuilder, Permissions};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::driver::Connection;
+use super::gate::Gate;
 use super::stream::{Stream, Transport, apply_tcp_options};
 use super::{EndpointPhase, SharedSocket, wait_until_not_open};
 use crate::endpoint::{IpcAddress, TcpEndpoint};
@@ -222,9 +224,15 @@ fn remove_stale(path: &Path, name: &str) -> Result<(), Error> {
 }
 
 impl Listener {
-    async fn accept(&self) -> io::Result<Stream> {
+    async fn accept(&self, gate: &OnceLock<Arc<dyn Gate>>) -> io::Result<Stream> {
         Ok(match self {
-            Self::Tcp(listener) => Transport::Tcp(listener.accept().await?.0).into(),
+            Self::Tcp(listener) => {
+                let (socket, _) = listener.accept().await?;
+                let buffers = gate
+                    .get()
+                    .map(|gate| gate.limit_buffers(listener.as_fd(), socket.as_fd()));
+                Stream::new(Transport::Tcp(socket), buffers)
+            }
             Self::Unix { listener, .. } => Transport::Unix(listener.accept().await?.0).into(),
         })
     }
@@ -240,6 +248,9 @@ pub(crate) async fn run(
     name: String,
     phase: watch::Receiver<EndpointPhase>,
 ) {
+    if let (Listener::Tcp(listener), Some(gate)) = (&listener, shared.gate.get()) {
+        gate.limit_backlog(listener.as_fd());
+    }
     let limiter = Arc::new(HandshakeLimiter::default());
     let mut backoff = ACCEPT_BACKOFF.0;
     let mut closing = phase.clone();
@@ -260,7 +271,7 @@ pub(crate) async fn run(
         let accepted = tokio::select! {
             biased;
             () = wait_until_not_open(&mut closing) => break,
-            accepted = listener.accept() => accepted,
+            accepted = listener.accept(&shared.gate) => accepted,
         };
         let stream = match accepted {
             Ok(stream) => {

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
+use std::os::fd::AsFd;
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 
 use super::exit::is_exit_thread;
+use super::gate::GatedBuffers;
 use crate::core::DirectWriter;
 use crate::options::SocketOptions;
 
@@ -43,18 +45,25 @@ pub(crate) struct Stream {
     pub(super) transport: Transport,
     /// The same socket after its task has moved to the exit thread.
     moved: OnceLock<Transport>,
+    /// Set for a TCP socket that was accepted behind a gate.
+    buffers: Option<Box<dyn GatedBuffers>>,
 }
 
 impl From<Transport> for Stream {
     fn from(transport: Transport) -> Self {
-        Self {
-            transport,
-            moved: OnceLock::new(),
-        }
+        Self::new(transport, None)
     }
 }
 
 impl Stream {
+    pub(super) fn new(transport: Transport, buffers: Option<Box<dyn GatedBuffers>>) -> Self {
+        Self {
+            transport,
+            moved: OnceLock::new(),
+            buffers,
+        }
+    }
+
     /// Returns the registration whose readiness the calling thread's runtime keeps up to date.
     #[inline]
     fn registered(&self) -> io::Result<&Transport> {
@@ -134,7 +143,13 @@ impl Stream {
     pub(crate) fn try_read(&self, buffer: &mut BytesMut) -> io::Result<usize> {
         debug_assert!(buffer.has_remaining_mut());
         match self.registered()? {
-            Transport::Tcp(stream) => stream.try_read_buf(buffer),
+            Transport::Tcp(stream) => {
+                let bytes = stream.try_read_buf(buffer)?;
+                if let Some(buffers) = &self.buffers {
+                    buffers.record_read(stream.as_fd(), bytes);
+                }
+                Ok(bytes)
+            }
             Transport::Unix(stream) => stream.try_read_buf(buffer),
         }
     }
@@ -150,6 +165,19 @@ impl Stream {
         }
     }
 
+    /// Writes the start of `slices` without waiting.
+    fn try_write_to(&self, transport: &Transport, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        match (transport, &self.buffers, slices) {
+            (Transport::Tcp(stream), Some(buffers), _) => {
+                stream.try_io(Interest::WRITABLE, || buffers.write(stream.as_fd(), slices))
+            }
+            (Transport::Tcp(stream), None, [slice]) => stream.try_write(slice),
+            (Transport::Tcp(stream), None, _) => stream.try_write_vectored(slices),
+            (Transport::Unix(stream), _, [slice]) => stream.try_write(slice),
+            (Transport::Unix(stream), _, _) => stream.try_write_vectored(slices),
+        }
+    }
+
     /// Writes all of `slices`, in order. Calls `on_progress` whenever a wait for the peer ends.
     pub(crate) async fn write_all(
         &self,
@@ -159,13 +187,7 @@ impl Stream {
         // Skips leading empty slices, because writing no bytes counts as an error.
         IoSlice::advance_slices(&mut slices, 0);
         while !slices.is_empty() {
-            let result = match (self.registered()?, &*slices) {
-                (Transport::Tcp(stream), [slice]) => stream.try_write(slice),
-                (Transport::Unix(stream), [slice]) => stream.try_write(slice),
-                (Transport::Tcp(stream), slices) => stream.try_write_vectored(slices),
-                (Transport::Unix(stream), slices) => stream.try_write_vectored(slices),
-            };
-            match result {
+            match self.try_write_to(self.registered()?, slices) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => IoSlice::advance_slices(&mut slices, written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -226,10 +248,7 @@ impl Stream {
 
 impl DirectWriter for Stream {
     fn try_write(&self, bytes: &[u8]) -> usize {
-        let written = match &self.transport {
-            Transport::Tcp(stream) => stream.try_write(bytes),
-            Transport::Unix(stream) => stream.try_write(bytes),
-        };
+        let written = self.try_write_to(&self.transport, &[IoSlice::new(bytes)]);
         written.unwrap_or(0)
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug, field, info, info_span};
@@ -13,7 +13,7 @@ use weida_engine::access::auth::{LimitReached, Permit};
 use weida_engine::metrics::RefusedCause;
 use weida_net::ServerTls;
 use weida_net::accept::{
-    AcceptLimits, AcceptLoop, ProxyError, admit, tls_rejection, wait_for_turn,
+    AcceptLimits, AcceptLoop, BoundedSocket, ProxyError, admit, tls_rejection, wait_for_turn,
 };
 
 use super::connection::Driver;
@@ -61,7 +61,7 @@ pub(crate) async fn accept(
 async fn run_connection(
     shared: Arc<ListenerShared>,
     tls: Option<ServerTls>,
-    mut socket: TcpStream,
+    mut socket: BoundedSocket,
     peer: SocketAddr,
     stop: (CancellationToken, Duration),
 ) {
@@ -133,7 +133,7 @@ async fn run_connection(
 async fn serve(
     shared: Arc<ListenerShared>,
     tls: Option<ServerTls>,
-    socket: TcpStream,
+    socket: BoundedSocket,
     (peer_addr, permit): (SocketAddr, Permit),
     deadline: Instant,
     stop: (CancellationToken, Duration),

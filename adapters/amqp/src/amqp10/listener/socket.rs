@@ -9,13 +9,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, Join, ReadBuf, join};
-use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use weida_net::accept::BoundedSocket;
 
-pub(super) type Socket = Join<QuickAck, OwnedWriteHalf>;
+pub(super) type Socket = Join<QuickAck, BoundedSocket<OwnedWriteHalf>>;
 
 /// Disables both delays. The socket still works if an option cannot be set.
-pub(super) fn without_delays(stream: TcpStream) -> Socket {
+pub(super) fn without_delays(stream: BoundedSocket) -> Socket {
     let _: io::Result<()> = stream.set_nodelay(true);
     let (read, write) = stream.into_split();
     join(QuickAck(read), write)
@@ -23,7 +23,7 @@ pub(super) fn without_delays(stream: TcpStream) -> Socket {
 
 /// A read half that sets `TCP_QUICKACK` after every read.
 #[derive(Debug)]
-pub(super) struct QuickAck(OwnedReadHalf);
+pub(super) struct QuickAck(BoundedSocket<OwnedReadHalf>);
 
 impl AsyncRead for QuickAck {
     fn poll_read(
@@ -34,7 +34,7 @@ impl AsyncRead for QuickAck {
         ready!(Pin::new(&mut self.0).poll_read(cx, out))?;
         // Set it every time, because the kernel resets it.
         #[cfg(target_os = "linux")]
-        let _: io::Result<()> = self.0.as_ref().set_quickack(true);
+        let _: io::Result<()> = self.0.set_quickack(true);
         Poll::Ready(Ok(()))
     }
 }
@@ -43,7 +43,7 @@ impl AsyncRead for QuickAck {
 #[cfg(target_os = "linux")]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
@@ -52,12 +52,13 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut socket = without_delays(listener.accept().await.unwrap().0);
+        let socket = BoundedSocket::without_limits(listener.accept().await.unwrap().0);
+        let mut socket = without_delays(socket);
         client.write_u16(7).await.unwrap();
         for _ in 0..2 {
-            socket.reader().0.as_ref().set_quickack(false).unwrap();
+            socket.reader().0.set_quickack(false).unwrap();
             socket.read_u8().await.unwrap();
-            assert!(socket.reader().0.as_ref().quickack().unwrap());
+            assert!(socket.reader().0.quickack().unwrap());
         }
     }
 }

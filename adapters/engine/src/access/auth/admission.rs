@@ -33,6 +33,7 @@ use self::state::{INITIAL_PROTECTION, MAX_UNPERMITTED, MIN_WAITING, State};
 use super::limit::LimitReached;
 use super::login::{LoginError, address_group};
 use super::pacer::Pacer;
+use crate::access::sockets::{SocketLimits, SocketMemory};
 use crate::config::Limits;
 
 /// The time without a first byte after which a connection counts as silent.
@@ -63,6 +64,7 @@ pub struct Admission {
     /// Held by the one queued connection that runs the queue's timer.
     timer: tokio::sync::Mutex<()>,
     key_exchanges: Pacer,
+    sockets: Arc<SocketMemory>,
 }
 
 /// The reason for rejecting a new connection. Loopback addresses are never rejected.
@@ -89,14 +91,16 @@ impl Admission {
     /// [`Security::admission`](super::Security::admission).
     #[must_use]
     pub fn new(limits: &Limits, max_sessions: usize) -> Arc<Self> {
-        Self::in_process(limits, max_sessions, Arc::default())
+        Self::in_process(limits, max_sessions, Arc::default(), Arc::default())
     }
 
-    /// Creates the limits of a listener that shares a count of connections with others.
+    /// Creates the limits of a listener that shares a count of connections, and the memory for
+    /// their sockets, with others.
     pub(super) fn in_process(
         limits: &Limits,
         max_sessions: usize,
         process_connections: Arc<AtomicUsize>,
+        sockets: Arc<SocketMemory>,
     ) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(State {
@@ -107,6 +111,7 @@ impl Admission {
             }),
             timer: tokio::sync::Mutex::default(),
             key_exchanges: Pacer::default(),
+            sockets,
         })
     }
 
@@ -121,6 +126,13 @@ impl Admission {
     pub fn max_per_principal(&self) -> usize {
         let state = self.state.lock();
         state.share(state.limits.max_sessions_per_principal)
+    }
+
+    /// Returns the limits for the kernel's buffers of a new socket.
+    pub fn socket_limits(&self) -> SocketLimits {
+        let state = self.state.lock();
+        self.sockets
+            .limits(state.limits.session_memory, state.max_sessions)
     }
 
     /// Records that the listener has refused a client at a limit that it checks itself.

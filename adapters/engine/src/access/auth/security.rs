@@ -20,6 +20,7 @@ use super::scram::Verifier;
 use super::throttle::{Attempt, LoginThrottle};
 use super::{Authenticator, Ban, ClientInfo, ClientSelector, Guess, Identity, Login, LoginError};
 use crate::access::account::Accounts;
+use crate::access::sockets::SocketMemory;
 use crate::config::{AuthMethod, Limits};
 
 /// How often expired identities are looked for. A timer per identity would miss clock changes.
@@ -39,6 +40,7 @@ pub struct Security {
     /// The number of connections that those have admitted.
     admitted: Arc<AtomicUsize>,
     accounts: Arc<Accounts>,
+    sockets: Arc<SocketMemory>,
     changed: Notify,
 }
 
@@ -108,6 +110,11 @@ impl Security {
         &self.accounts
     }
 
+    /// Returns what the accepted sockets may hold.
+    pub fn sockets(&self) -> &SocketMemory {
+        &self.sockets
+    }
+
     /// Creates the connection limits of a listener, and includes them in
     /// [`reached_limits`](Self::reached_limits) until they are dropped.
     pub fn admission(
@@ -116,7 +123,12 @@ impl Security {
         limits: &Limits,
         max_sessions: usize,
     ) -> Arc<Admission> {
-        let admission = Admission::in_process(limits, max_sessions, Arc::clone(&self.admitted));
+        let admission = Admission::in_process(
+            limits,
+            max_sessions,
+            Arc::clone(&self.admitted),
+            Arc::clone(&self.sockets),
+        );
         let mut admissions = self.admissions.lock();
         admissions.retain(|(_, admission)| admission.strong_count() > 0);
         admissions.push((listener.into(), Arc::downgrade(&admission)));

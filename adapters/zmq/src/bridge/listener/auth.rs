@@ -2,7 +2,9 @@
 
 use std::any::Any;
 use std::future::{pending, ready};
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::os::fd::BorrowedFd;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,6 +16,7 @@ use weida_engine::access::account::Resource;
 use weida_engine::access::auth::{
     ClientInfo, Identity, LimitReached, Login, LoginError, Permit, Registration, Revocation,
 };
+use weida_engine::access::sockets::SocketBuffers;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{BoxFuture, Principal, Reason, Rejection, Untrusted};
 
@@ -23,7 +26,7 @@ use super::memory::PeerMemory;
 use crate::bridge::SocketPattern;
 use crate::bridge::config::settings::{ListenerAuth, Side};
 use crate::core::pipe::SendAccount;
-use crate::engine::gate::{Gate, GatedConnection};
+use crate::engine::gate::{Gate, GatedBuffers, GatedConnection};
 use crate::z85;
 use crate::zap::{ZapFuture, ZapHandler, ZapReply, ZapRequest};
 use crate::zmtp::Credentials;
@@ -351,9 +354,31 @@ impl Drop for PeerAuthenticator {
     }
 }
 
+impl GatedBuffers for SocketBuffers {
+    fn record_read(&self, socket: BorrowedFd<'_>, bytes: usize) {
+        self.record_read(socket, bytes);
+    }
+
+    fn write(&self, socket: BorrowedFd<'_>, data: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.write(socket, data)
+    }
+}
+
 impl Gate for SocketGate {
     fn accept_delay(&self) -> Option<Duration> {
         self.admission.accept_delay()
+    }
+
+    fn limit_backlog(&self, listener: BorrowedFd<'_>) {
+        self.admission.socket_limits().limit_backlog(listener);
+    }
+
+    fn limit_buffers(
+        &self,
+        listener: BorrowedFd<'_>,
+        socket: BorrowedFd<'_>,
+    ) -> Box<dyn GatedBuffers> {
+        Box::new(self.admission.socket_limits().apply(listener, socket))
     }
 
     fn admit(self: Arc<Self>, remote: Option<SocketAddr>) -> Option<Box<dyn GatedConnection>> {

@@ -265,7 +265,8 @@ async fn waiting_connections_of_all_listeners_leave_open_files() {
     };
     let count = Arc::default();
     let floods = [50, 100, 100].map(|max_sessions| {
-        let admission = Admission::in_process(&limits, max_sessions, Arc::clone(&count));
+        let admission =
+            Admission::in_process(&limits, max_sessions, Arc::clone(&count), Arc::default());
         Vec::from_iter((0..200).map(|from| admission.admit(address(from)).unwrap()))
     });
     let open = floods.map(|flood| flood.iter().filter(|permit| !permit.is_evicted()).count());
