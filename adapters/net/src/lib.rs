@@ -56,7 +56,7 @@ pub use progress::Progress;
 pub use proxy::{CHECK_PROXY, Proxy};
 pub use reconnect::{Connector, OpenConnection, connection_task, keep_connected};
 pub use route_connections::{BrokerClient, RemovedRoutes, RouteConnections, RouteGroup};
-pub use server::{CertificateRejected, PreparedTls, ServerTls, TlsClient};
+pub use server::{CertificateRejected, PreparedTls, ServerStream, ServerTls, TlsClient};
 pub use slow_start::{SlowStart, Upload, Uploads, longest_transfer};
 pub use socket::Socket;
 pub use stream::Stream;

@@ -1,9 +1,13 @@
 //! Accepts TLS connections, and keeps verifying their client certificates while they are open.
 
+mod memory;
+mod stream;
+
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
+use parking_lot::Mutex;
 use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{Acceptor, ClientHello, ResolvesServerCertUsingSni, WebPkiClientVerifier};
@@ -13,11 +17,14 @@ use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::LazyConfigAcceptor;
-use tokio_rustls::server::TlsStream;
 use tracing::error;
+use weida_engine::access::account::Account;
 use weida_engine::access::auth::Permit;
 use weida_engine::config::{ClientAuth, ServerTlsConfig};
 
+pub(crate) use self::memory::HelloTooLong;
+use self::memory::{RecordMeter, TlsMemory};
+pub use self::stream::ServerStream;
 use crate::certificate::not_after;
 use crate::tls::{provider, read_certificates, read_identity, read_revocation_lists};
 use crate::{ClientCertificate, TlsError};
@@ -156,7 +163,7 @@ impl ServerTls {
     ///
     /// Fails if the handshake fails, or if it resumes a session whose client certificate is no
     /// longer valid.
-    pub async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, TlsClient)>
+    pub async fn accept<S>(&self, stream: S) -> io::Result<(ServerStream<S>, TlsClient)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -172,7 +179,7 @@ impl ServerTls {
         &self,
         stream: S,
         permit: Option<&Permit>,
-    ) -> io::Result<(TlsStream<S>, TlsClient)>
+    ) -> io::Result<(ServerStream<S>, TlsClient)>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -180,7 +187,10 @@ impl ServerTls {
         if active.is_refusing {
             return Err(io::Error::other("the listener's TLS files are unusable"));
         }
+        let stream = RecordMeter::new(stream);
+        let memory = Arc::clone(&stream.memory);
         let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        memory.lock().has_hello = true;
         let config = config_for(&hello.client_hello(), active.config);
         // `into_stream` already signs. Boxed, because each enclosing future would hold a copy.
         let exchange = Box::pin(async { hello.into_stream(config).await });
@@ -196,6 +206,7 @@ impl ServerTls {
             trust: active.trust,
             verified_at: SystemTime::now(),
             chain,
+            memory,
         };
         // rustls takes the chain of a resumed session from the ticket, without verifying it.
         let is_resumed = connection.handshake_kind() == Some(HandshakeKind::Resumed);
@@ -203,7 +214,7 @@ impl ServerTls {
             let denied = |error| io::Error::new(io::ErrorKind::PermissionDenied, error);
             client.verify().map_err(denied)?;
         }
-        Ok((stream, client))
+        Ok((ServerStream::new(stream), client))
     }
 }
 
@@ -273,9 +284,27 @@ pub struct TlsClient {
     trust: [u8; 32],
     verified_at: SystemTime,
     chain: Arc<[CertificateDer<'static>]>,
+    memory: Arc<Mutex<TlsMemory>>,
 }
 
 impl TlsClient {
+    /// Charges the buffers of the client's stream to `account`, for as long as the stream exists.
+    pub fn charge_to(&self, account: &Arc<Account>) {
+        self.memory.lock().charge_to(account);
+    }
+
+    /// Sets whether the client's unfinished message has a turn. If so, its records do not wait for
+    /// memory, because those of other clients may be waiting for this message.
+    pub fn set_has_turn(&self, has_turn: bool) {
+        self.memory.lock().has_turn = has_turn;
+    }
+
+    /// Returns whether a record of the client waits for memory.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        self.memory.lock().is_waiting
+    }
+
     /// Parses the client's certificate, if it has presented one.
     #[must_use]
     pub fn certificate(&self) -> Option<ClientCertificate> {

@@ -8,10 +8,9 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
-use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use weida_engine::BoxFuture;
-use weida_net::{ServerTls, TlsClient};
+use weida_net::{ServerStream, ServerTls, TlsClient};
 
 pub(super) type Stream = Either<TcpStream, UnixStream>;
 
@@ -19,8 +18,8 @@ pub(super) type Stream = Either<TcpStream, UnixStream>;
 pub(super) enum MaybeTlsStream {
     Plain(Stream),
     /// The TLS handshake is in progress.
-    Handshaking(BoxFuture<'static, io::Result<TlsStream<Stream>>>),
-    Tls(Box<TlsStream<Stream>>),
+    Handshaking(BoxFuture<'static, io::Result<ServerStream<Stream>>>),
+    Tls(Box<ServerStream<Stream>>),
 }
 
 impl MaybeTlsStream {

@@ -11,6 +11,7 @@
 //!
 //! Checking and adding are separate steps. Concurrent clients may exceed a share by one claim each.
 
+mod record_turn;
 mod uploads;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -23,6 +24,7 @@ use smart_default::SmartDefault;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+pub use self::record_turn::RecordTurn;
 pub use self::uploads::Upload;
 use self::uploads::Uploads;
 use crate::store::StoreSpace;
@@ -32,8 +34,6 @@ use crate::{Principal, Untrusted};
 pub const ESSENTIAL_BYTES: usize = 16 << 10;
 /// The subscriptions that a session may have with [`Priority::Essential`].
 pub const ESSENTIAL_SUBSCRIPTIONS: usize = 16;
-/// The memory of a TLS connection: its keys, and one record that is being received.
-pub const TLS_BYTES: usize = 24 << 10;
 /// A login with fewer bytes in the store is never refused. Others may exceed their shares, for
 /// example after the limit was lowered.
 const MIN_STORE_BYTES: usize = 64 << 10;
@@ -54,8 +54,6 @@ pub enum Resource {
     /// the buffers that no other resource counts. In a refusal, the login's whole
     /// [sum](Account::memory).
     Memory,
-    /// [`TLS_BYTES`] for each TLS connection.
-    Tls,
     /// Bytes of queued MQTT messages.
     Buffers,
     /// Bytes that are reserved for [`Upload`]s. What has arrived of them is part of `Memory`.
@@ -84,9 +82,7 @@ impl Resource {
     /// Describes the limit, with the key that raises it.
     const fn limit(self) -> &'static str {
         match self {
-            Self::Memory | Self::Tls | Self::Output | Self::SendQueues | Self::Credit => {
-                "`limits.memory_high`"
-            }
+            Self::Memory | Self::Output | Self::SendQueues | Self::Credit => "`limits.memory_high`",
             Self::Buffers | Self::Uploads => "`limits.max_held_bytes`",
             Self::Store => "the store (`store.max_bytes`)",
             Self::Sessions => "the sessions (`limits.max_sessions_per_principal`)",
@@ -248,6 +244,7 @@ impl Accounts {
             held: Default::default(),
             is_turn_taken: AtomicBool::new(false),
             is_turn_wanted: AtomicBool::new(false),
+            is_record_turn_taken: AtomicBool::new(false),
         });
         by_login.insert(login.clone(), Arc::downgrade(&account));
         account
@@ -344,6 +341,7 @@ pub struct Account {
     held: [AtomicUsize; Resource::COUNT],
     is_turn_taken: AtomicBool,
     is_turn_wanted: AtomicBool,
+    is_record_turn_taken: AtomicBool,
 }
 
 impl Account {
@@ -368,10 +366,7 @@ impl Account {
         // The sum wraps too, which subtracts.
         let change = new.wrapping_sub(old);
         self.held[resource as usize].fetch_add(change, Relaxed);
-        if matches!(
-            resource,
-            Resource::Memory | Resource::Tls | Resource::RetainedBytes
-        ) {
+        if matches!(resource, Resource::Memory | Resource::RetainedBytes) {
             self.accounts.memory.fetch_add(change, Relaxed);
         }
         if resource == Resource::Credit {
@@ -383,7 +378,6 @@ impl Account {
     #[must_use]
     pub fn memory(&self) -> usize {
         self.held(Resource::Memory)
-            + self.held(Resource::Tls)
             + self.held(Resource::Buffers)
             + self.held(Resource::SendQueues)
             + self.held(Resource::Credit)
@@ -510,21 +504,6 @@ impl Account {
         has_room.then(|| self.charge(Resource::Memory, bytes))
     }
 
-    /// Charges the TLS of a new connection. Returns `None` and records the refusal unless the free
-    /// memory has room for a record on each connection of the login.
-    ///
-    /// The TLS library buffers a record before a listener can refuse it. An idle connection has no
-    /// such buffer, so the measured memory does not show it.
-    pub fn charge_tls(self: &Arc<Self>) -> Option<Charge> {
-        let free = self.accounts.free_memory();
-        let room = free.saturating_sub(self.held(Resource::Tls));
-        if !self.admit(Resource::Memory, TLS_BYTES, room) {
-            self.record_memory_refusal(Claim::Connection);
-            return None;
-        }
-        Some(self.charge(Resource::Tls, TLS_BYTES))
-    }
-
     /// Asks the stored sessions of removed and banned logins to give way. This never waits.
     pub fn report_shortage(&self, resource: Resource) {
         if let Some(mut short) = self.accounts.short.try_lock()
@@ -647,17 +626,6 @@ mod tests {
         accounts.set_free_memory(64 * MIB);
         let thief = accounts.get(&Principal::user("thief"));
         assert_eq!(fill(&thief, Priority::Essential), 48);
-    }
-
-    #[test]
-    fn login_leaves_memory_for_a_record_on_each_of_its_tls_connections() {
-        let accounts = Arc::<Accounts>::default();
-        accounts.set_max_memory(100 * TLS_BYTES);
-        let logins = ["thief", "office"].map(|name| accounts.get(&Principal::user(name)));
-        let connections = Vec::from_iter(std::iter::from_fn(|| logins[0].charge_tls()));
-        assert_eq!(connections.len(), 50);
-        assert_eq!(logins[0].memory(), 50 * TLS_BYTES);
-        assert!(logins[1].charge_tls().is_some());
     }
 
     #[test]

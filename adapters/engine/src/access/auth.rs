@@ -27,7 +27,7 @@ pub mod testing;
 mod tests;
 mod throttle;
 
-pub use self::admission::{Admission, AdmitError, Permit};
+pub use self::admission::{Admission, AdmitError, InputMeter, Permit};
 pub use self::guess::Guess;
 pub use self::identity::Identity;
 pub use self::limit::{DEFAULT_MAX_SESSIONS, LimitReached, default_share};

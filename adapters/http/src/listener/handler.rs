@@ -128,6 +128,7 @@ pub(super) async fn handle(connection: Arc<Connection>, request: Request<Incomin
         Ok(session) => {
             *connection.deadline.lock() = None;
             let result = connection.receive(&settings, &session, &head, body).await;
+            connection.set_has_turn(false);
             *connection.deadline.lock() = Some(Instant::now() + IDLE_TIMEOUT);
             result.unwrap_or_else(|error| connection.reject_request(&session, &head, &error))
         }
@@ -280,6 +281,12 @@ impl Connection {
             .ok_or(RequestError::NoRoute)
     }
 
+    fn set_has_turn(&self, has_turn: bool) {
+        if let Some(tls) = &self.tls {
+            tls.set_has_turn(has_turn);
+        }
+    }
+
     async fn read_body(
         &self,
         settings: &Settings,
@@ -299,6 +306,7 @@ impl Connection {
         let mut payload = Vec::new();
         let mut deadline = Instant::now() + settings.handshake_timeout();
         loop {
+            self.set_has_turn(memory.has_turn());
             let frame = tokio::select! {
                 biased;
                 frame = timeout_at(deadline, body.frame()) => frame,

@@ -218,6 +218,9 @@ impl Connection {
         }
         let slot = listener.open_session(identity.principal());
         let slot = slot.ok_or(LoginFailure::Full)?;
+        if let Some(tls) = &self.tls {
+            tls.charge_to(slot.account());
+        }
         self.permit.logged_in(true);
         let client = Arc::new(HttpClient {
             reference: Arc::new(SessionRef {

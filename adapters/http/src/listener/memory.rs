@@ -44,6 +44,11 @@ impl BodyMemory {
         }
     }
 
+    /// Returns whether the body has taken a turn in [`wait_for_room`](Self::wait_for_room).
+    pub(super) const fn has_turn(&self) -> bool {
+        self.upload.is_some()
+    }
+
     /// Records that the body has grown to `bytes`.
     pub(super) fn grow_to(&mut self, bytes: usize) {
         let growth = bytes.saturating_sub(FREE_BODY_BYTES + self.charge.amount());

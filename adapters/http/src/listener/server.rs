@@ -125,7 +125,6 @@ pub(crate) struct ListenerState {
 pub(crate) struct SessionSlot {
     gauge: Gauge,
     memory: Charge,
-    _tls: Option<Charge>,
     _permit: SessionPermit,
 }
 
@@ -191,10 +190,6 @@ impl ListenerState {
         }
         let settings = self.settings();
         let account = self.process.security.accounts().get(principal);
-        let tls = match settings.config.tls {
-            Some(_) => Some(account.charge_tls()?),
-            None => None,
-        };
         let memory = account.charge_connection(SESSION_BYTES)?;
         let limits = SessionLimits::new(
             max_sessions(&settings.config),
@@ -215,7 +210,6 @@ impl ListenerState {
         Some(SessionSlot {
             gauge: self.session_gauge.clone(),
             memory,
-            _tls: tls,
             _permit: permit,
         })
     }

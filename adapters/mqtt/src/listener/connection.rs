@@ -552,6 +552,7 @@ impl ConnectionDriver {
         // A keep-alive timeout counts only if the socket is drained. Otherwise a PINGREQ may be
         // waiting unread.
         if self.is_input_drained
+            && !self.is_record_waiting()
             && let Some(violation) = self.connection.on_timeout(now.into_std())
         {
             self.server.metrics.keepalive_timeouts.add(1);
@@ -564,7 +565,7 @@ impl ConnectionDriver {
     fn next_deadline(&self, is_paused: bool) -> Option<Instant> {
         let now = self.now;
         let mut next = match self.connection.next_deadline() {
-            Some(at) if !is_paused => Some(Instant::from_std(at)),
+            Some(at) if !is_paused && !self.is_record_waiting() => Some(Instant::from_std(at)),
             Some(_) => Some(now + Duration::from_secs(1)),
             None => None,
         };

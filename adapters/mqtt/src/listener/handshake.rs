@@ -196,7 +196,6 @@ impl<'a> Handshake<'a> {
             session_guard,
             assigned_id: assigned,
             registration,
-            transport,
         } = admitted;
         let access = session_guard.client_handle.access();
         let mut response_information = None;
@@ -233,12 +232,7 @@ impl<'a> Handshake<'a> {
             self.read,
             self.connection,
             Arc::clone(&session_guard.client_handle),
-            LoginWatch::new(
-                &session_guard.client_handle,
-                permit,
-                registration,
-                transport,
-            ),
+            LoginWatch::new(&session_guard.client_handle, permit, registration),
         );
         let connected = AdmittedClient {
             session_guard,

@@ -8,7 +8,6 @@ use std::task::{Context, Poll};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::info;
 use weida_engine::BoxFuture;
-use weida_engine::access::account::Charge;
 use weida_engine::access::auth::{Permit, Registration, Revocation};
 use weida_net::CertificateRejected;
 
@@ -45,8 +44,6 @@ type Eviction = Pin<Box<WaitForCancellationFutureOwned>>;
 pub(crate) struct LoginWatch {
     permit: Permit,
     _registration: Registration,
-    /// Boxed, because most idle connections have none.
-    _transport: Option<Box<Charge>>,
     /// Completes on eviction. Set while the client has no permissions.
     eviction: Option<Eviction>,
     /// Completes when the listener no longer accepts the TLS client.
@@ -59,7 +56,6 @@ impl LoginWatch {
         connection: &ConnectionHandle,
         permit: Permit,
         registration: Registration,
-        transport: Option<Box<Charge>>,
     ) -> Self {
         let tls = connection.tls().cloned();
         let lacks_permission = connection.access().is_empty();
@@ -68,7 +64,6 @@ impl LoginWatch {
             certificate: tls.map(|tls| Box::pin(async move { tls.rejected().await }) as _),
             permit,
             _registration: registration,
-            _transport: transport,
         }
     }
 

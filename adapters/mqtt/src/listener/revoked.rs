@@ -112,8 +112,7 @@ fn holds(session: &Session, resource: Resource) -> bool {
         Resource::Store => session.stored_bytes() > MIN_STORED_BYTES,
         Resource::Buffers => session.outbound().backlog().0 > 0,
         Resource::Subscriptions => session.subscriptions().len() > 0,
-        Resource::Tls
-        | Resource::Uploads
+        Resource::Uploads
         | Resource::Output
         | Resource::SendQueues
         | Resource::Credit

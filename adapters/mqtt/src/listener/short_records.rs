@@ -7,13 +7,13 @@
 //! rustls's `max_fragment_size` would also split the handshake messages, which older versions of
 //! Mbed TLS cannot join.
 
-use std::io::{self, Write};
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::AsyncWrite;
 use tokio_rustls::rustls::ProtocolVersion;
-use tokio_rustls::server::TlsStream;
+use weida_net::ServerStream;
 use weida_net::accept::BoundedSocket;
 
 /// The least plaintext per record for which a client can ask.
@@ -21,30 +21,13 @@ const RECORD_BYTES: usize = 512;
 
 /// Like [`AsyncWrite::poll_write`]. The caller must flush.
 pub(super) fn poll_write(
-    tls: &mut TlsStream<BoundedSocket>,
+    tls: &mut ServerStream<BoundedSocket>,
     cx: &mut Context<'_>,
     bytes: &[u8],
 ) -> Poll<io::Result<usize>> {
-    let is_tls12 = tls.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_2);
+    let is_tls12 = tls.session().protocol_version() == Some(ProtocolVersion::TLSv1_2);
     if !is_tls12 || bytes.len() <= RECORD_BYTES {
         return Pin::new(tls).poll_write(cx, bytes);
     }
-    loop {
-        // Each write to the session makes a record. The flush sends many in one system call.
-        let mut written = 0;
-        for record in bytes.chunks(RECORD_BYTES) {
-            let accepted = tls.get_mut().1.writer().write(record)?;
-            written += accepted;
-            if accepted < record.len() {
-                break;
-            }
-        }
-        let flushed = Pin::new(&mut *tls).poll_flush(cx)?;
-        if written > 0 {
-            return Poll::Ready(Ok(written));
-        }
-        if flushed.is_pending() {
-            return Poll::Pending;
-        }
-    }
+    tls.poll_write_records(cx, bytes, RECORD_BYTES)
 }

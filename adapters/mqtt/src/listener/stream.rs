@@ -6,9 +6,8 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
-use tokio_rustls::server::TlsStream;
-use weida_net::WebSocket;
 use weida_net::accept::BoundedSocket;
+use weida_net::{ServerStream, WebSocket};
 
 use super::short_records;
 
@@ -17,7 +16,7 @@ use super::short_records;
 pub(crate) enum Stream {
     Plain(BoundedSocket),
     Unix(UnixStream),
-    Tls(Box<TlsStream<BoundedSocket>>),
+    Tls(Box<ServerStream<BoundedSocket>>),
     /// WebSocket over one of the other transports.
     WebSocket(Box<WebSocket<Self>>),
 }

@@ -42,7 +42,7 @@ pub enum ProxyError {
 }
 
 /// Counts a new connection from `peer`. If `proxies` lists the peer, this first reads a PROXY
-/// header, and nothing after it, from `socket`.
+/// header, and nothing after it, from `socket`. Later reads count as the input of a handshake.
 ///
 /// # Errors
 ///
@@ -63,6 +63,7 @@ pub async fn admit(
     let permit = match admission.admit((!is_proxy).then(|| peer.ip())) {
         Ok(permit) if is_proxy => permit,
         permit => {
+            socket.input_meter = permit.as_ref().ok().map(Permit::input_meter);
             return Ok(Client {
                 address: peer,
                 permit,
@@ -77,6 +78,7 @@ pub async fn admit(
     };
     // If nothing follows the header, this clears the readiness, so that the client counts as silent.
     drop(socket.peek(&mut [0]).now_or_never());
+    socket.input_meter = Some(permit.input_meter());
     let permit = permit.set_address(address.ip()).map(|()| permit);
     Ok(Client { address, permit })
 }

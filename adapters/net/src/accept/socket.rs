@@ -11,6 +11,7 @@ use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
+use weida_engine::access::auth::InputMeter;
 use weida_engine::access::sockets::{SocketBuffers, SocketLimits};
 
 use super::Accept;
@@ -22,6 +23,8 @@ use super::Accept;
 pub struct BoundedSocket<S = TcpStream> {
     stream: S,
     buffers: SocketBuffers,
+    /// Set until the client has logged in.
+    pub(super) input_meter: Option<InputMeter>,
 }
 
 impl Accept for TcpListener {
@@ -34,7 +37,12 @@ impl Accept for TcpListener {
     async fn accept(&self, limits: &SocketLimits) -> io::Result<Self::Connection> {
         let (stream, peer) = Self::accept(self).await?;
         let buffers = limits.apply(self.as_fd(), stream.as_fd());
-        Ok((BoundedSocket { stream, buffers }, peer))
+        let socket = BoundedSocket {
+            stream,
+            buffers,
+            input_meter: None,
+        };
+        Ok((socket, peer))
     }
 }
 
@@ -45,6 +53,7 @@ impl BoundedSocket {
         Self {
             stream,
             buffers: SocketBuffers::default(),
+            input_meter: None,
         }
     }
 
@@ -55,10 +64,12 @@ impl BoundedSocket {
         let read = BoundedSocket {
             stream: read,
             buffers: self.buffers.clone(),
+            input_meter: self.input_meter,
         };
         let write = BoundedSocket {
             stream: write,
             buffers: self.buffers,
+            input_meter: None,
         };
         (read, write)
     }
@@ -108,6 +119,7 @@ impl<S: AsRef<TcpStream> + AsyncRead + Unpin> AsyncRead for BoundedSocket<S> {
         ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
         let received = room - buf.remaining();
         this.buffers.record_read(this.as_fd(), received);
+        this.input_meter.take_if(|meter| !meter.record(received));
         Poll::Ready(Ok(()))
     }
 }

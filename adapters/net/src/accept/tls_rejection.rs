@@ -6,6 +6,7 @@ use rustls::{AlertDescription, CertificateError, InvalidMessage};
 use weida_engine::Reason;
 
 use crate::CertificateRejected;
+use crate::server::HelloTooLong;
 
 const NO_TLS: Reason = Reason::advised(
     "the client does not start with a TLS handshake",
@@ -52,6 +53,10 @@ const OTHER_PROTOCOL: Reason = Reason::advised(
     "TLS handshake failed: the client asks for another protocol (ALPN)",
     "Give the clients the port of a listener for their protocol, or remove their ALPN setting.",
 );
+const LONG_HELLO: Reason = Reason::advised(
+    "TLS handshake failed: the client's ClientHello is longer than 16 KiB",
+    "Unless this is an attack, make the clients offer fewer key shares or authorities.",
+);
 const ABANDONED: Reason = Reason::advised(
     "TLS handshake failed: the client broke it off without a reason",
     "Read a client's log. Many do this if they do not trust the certificate in `tls.cert_file`.",
@@ -70,6 +75,7 @@ pub fn tls_rejection(error: &io::Error) -> Reason {
         Some(CertificateRejected::Revoked) => REVOKED,
         Some(CertificateRejected::Untrusted) => UNKNOWN_ISSUER,
         Some(CertificateRejected::Missing) => NO_CERTIFICATE,
+        None if cause.is_some_and(|cause| cause.is::<HelloTooLong>()) => LONG_HELLO,
         None => match error.kind() {
             io::ErrorKind::UnexpectedEof
             | io::ErrorKind::ConnectionReset

@@ -109,7 +109,7 @@ async fn http2_over_tls_returns_trailers_once_the_ca_file_is_renewed() {
     server.spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok((stream, _)) = tls.accept(stream).await {
-                assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
+                assert_eq!(stream.session().alpn_protocol(), Some(&b"h2"[..]));
                 serve(stream, true, Arc::default()).await;
             }
         }

@@ -60,6 +60,9 @@ pub(crate) trait GatedConnection: ZapHandler + Debug {
         closed: GateFuture<'a, ()>,
     ) -> GateFuture<'a, bool>;
 
+    /// Records that the handshake has read `bytes`.
+    fn record_handshake_input(&self, bytes: usize);
+
     /// Waits until the connection may compute one step of a key exchange.
     fn pace_key_exchange(&self) -> GateFuture<'_, ()>;
 

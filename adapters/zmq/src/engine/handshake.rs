@@ -249,7 +249,12 @@ async fn drive(
                 buffer.reserve(512);
                 match stream.read(&mut buffer).await {
                     Ok(0) => return Err(HandshakeError::Io("closed by the peer")),
-                    Ok(_) => *has_input = true,
+                    Ok(bytes) => {
+                        *has_input = true;
+                        if let Some(gated) = gated {
+                            gated.record_handshake_input(bytes);
+                        }
+                    }
                     Err(_) => return Err(HandshakeError::Io("connection lost")),
                 }
                 continue;

@@ -74,7 +74,7 @@ pub(super) struct Driver<S> {
     session: Option<SessionPermit>,
     /// The charge to the login's account, from the first permission on.
     memory: Option<Charge>,
-    tls_memory: Option<Charge>,
+    tls: Option<TlsClient>,
     output_room: OutputRoom,
     /// The login's turn to finish a message, and whether the connection waits for it.
     upload: Option<Turn>,
@@ -128,7 +128,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let tls_identity = certificate.map(|certificate| certificate.identity());
         let interrupts = FuturesUnordered::new();
         interrupts.push(permit.evicted().map(|()| Interrupt::Evicted).boxed());
-        if let Some(tls) = tls {
+        if let Some(tls) = tls.clone() {
             interrupts.push(Box::pin(async move {
                 Interrupt::Certificate(tls.rejected().await)
             }));
@@ -159,7 +159,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             permit: Arc::new(permit),
             session: None,
             memory: None,
-            tls_memory: None,
+            tls,
             output_room: OutputRoom::default(),
             upload: None,
             awaits_upload: false,

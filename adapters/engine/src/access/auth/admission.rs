@@ -8,10 +8,13 @@
 //! Silent, waiting and unpermitted connections have budgets too. When one is full, the address with
 //! the most such connections loses its oldest, so a flood evicts only its own connections.
 //!
+//! The handshakes of all listeners also share a budget of [memory].
+//!
 //! An address can be a router with a whole fleet behind it. By default it may therefore use most of
 //! the listener, as long as its connections become permitted.
 
 mod budget;
+mod memory;
 mod rate;
 mod state;
 
@@ -28,6 +31,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use self::memory::{FREE_INPUT_BYTES, HandshakeMemory};
 use self::rate::Address;
 use self::state::{INITIAL_PROTECTION, MAX_UNPERMITTED, MIN_WAITING, State};
 use super::limit::LimitReached;
@@ -64,7 +68,15 @@ pub struct Admission {
     /// Held by the one queued connection that runs the queue's timer.
     timer: tokio::sync::Mutex<()>,
     key_exchanges: Pacer,
-    sockets: Arc<SocketMemory>,
+}
+
+/// What the listeners of a process share.
+#[derive(Debug, Default)]
+pub(super) struct Shared {
+    /// The number of connections, which share the open files of the process.
+    connections: AtomicUsize,
+    handshakes: HandshakeMemory,
+    pub(super) sockets: Arc<SocketMemory>,
 }
 
 /// The reason for rejecting a new connection. Loopback addresses are never rejected.
@@ -86,32 +98,51 @@ pub struct Permit {
     evicted: CancellationToken,
 }
 
+/// Charges what a connection receives before its login to the memory for handshakes.
+#[derive(Debug)]
+pub struct InputMeter {
+    admission: Arc<Admission>,
+    number: u64,
+    bytes: usize,
+}
+
+impl InputMeter {
+    /// Records that `bytes` were read, which can evict this connection or others. Returns `false` if
+    /// the handshake has ended, and the meter is no longer needed.
+    pub fn record(&mut self, bytes: usize) -> bool {
+        self.bytes += bytes;
+        self.bytes <= FREE_INPUT_BYTES
+            || self
+                .admission
+                .state
+                .lock()
+                .charge_input(self.number, self.bytes)
+    }
+}
+
 impl Admission {
     /// Creates limits that raise no alarm. Listeners use
     /// [`Security::admission`](super::Security::admission).
     #[must_use]
     pub fn new(limits: &Limits, max_sessions: usize) -> Arc<Self> {
-        Self::in_process(limits, max_sessions, Arc::default(), Arc::default())
+        Self::in_process(limits, max_sessions, Arc::default())
     }
 
-    /// Creates the limits of a listener that shares a count of connections, and the memory for
-    /// their sockets, with others.
+    /// Creates the limits of a listener that is one of several.
     pub(super) fn in_process(
         limits: &Limits,
         max_sessions: usize,
-        process_connections: Arc<AtomicUsize>,
-        sockets: Arc<SocketMemory>,
+        shared: Arc<Shared>,
     ) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::new(State {
                 limits: limits.clone(),
                 max_sessions,
-                process_connections,
+                shared,
                 ..State::default()
             }),
             timer: tokio::sync::Mutex::default(),
             key_exchanges: Pacer::default(),
-            sockets,
         })
     }
 
@@ -131,7 +162,9 @@ impl Admission {
     /// Returns the limits for the kernel's buffers of a new socket.
     pub fn socket_limits(&self) -> SocketLimits {
         let state = self.state.lock();
-        self.sockets
+        state
+            .shared
+            .sockets
             .limits(state.limits.session_memory, state.max_sessions)
     }
 
@@ -321,6 +354,16 @@ impl Permit {
     /// The future is cancel safe.
     pub fn evicted(&self) -> WaitForCancellationFutureOwned {
         self.evicted.clone().cancelled_owned()
+    }
+
+    /// Returns a meter for the connection's input. The listener must record all reads with one meter.
+    #[must_use]
+    pub fn input_meter(&self) -> InputMeter {
+        InputMeter {
+            admission: Arc::clone(&self.admission),
+            number: self.number,
+            bytes: 0,
+        }
     }
 
     /// Returns whether the connection has been evicted.

@@ -49,6 +49,12 @@ pub enum LimitReached {
          `limits.max_handshakes`)"
     )]
     Handshakes,
+    /// The memory of the connections that have not logged in yet.
+    #[error(
+        "connections that have not logged in yet use too much memory (unless this is an attack, \
+         raise `limits.memory_high`)"
+    )]
+    HandshakeMemory,
     /// The number or the size of retained messages.
     #[error(
         "no more messages can be retained (raise `limits.max_retained` and \

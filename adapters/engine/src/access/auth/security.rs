@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -14,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tracing::info;
 
-use super::admission::Admission;
+use super::admission::{Admission, Shared};
 use super::limit::LimitReached;
 use super::scram::Verifier;
 use super::throttle::{Attempt, LoginThrottle};
@@ -37,10 +36,8 @@ pub struct Security {
     connections: Mutex<Connections>,
     /// The connection limits of each listener, by its name.
     admissions: Mutex<Vec<(Arc<str>, Weak<Admission>)>>,
-    /// The number of connections that those have admitted.
-    admitted: Arc<AtomicUsize>,
+    shared: Arc<Shared>,
     accounts: Arc<Accounts>,
-    sockets: Arc<SocketMemory>,
     changed: Notify,
 }
 
@@ -112,7 +109,7 @@ impl Security {
 
     /// Returns what the accepted sockets may hold.
     pub fn sockets(&self) -> &SocketMemory {
-        &self.sockets
+        &self.shared.sockets
     }
 
     /// Creates the connection limits of a listener, and includes them in
@@ -123,12 +120,7 @@ impl Security {
         limits: &Limits,
         max_sessions: usize,
     ) -> Arc<Admission> {
-        let admission = Admission::in_process(
-            limits,
-            max_sessions,
-            Arc::clone(&self.admitted),
-            Arc::clone(&self.sockets),
-        );
+        let admission = Admission::in_process(limits, max_sessions, Arc::clone(&self.shared));
         let mut admissions = self.admissions.lock();
         admissions.retain(|(_, admission)| admission.strong_count() > 0);
         admissions.push((listener.into(), Arc::downgrade(&admission)));

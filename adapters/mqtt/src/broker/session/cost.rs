@@ -45,11 +45,7 @@ impl Cost {
 
     /// Returns what a CONNECT adds, and its priority. `old_will` is the size of the will of an
     /// existing session, and `transport` the memory of the connection's TLS.
-    pub(crate) fn of_connect(
-        will: Option<&Will>,
-        old_will: Option<usize>,
-        transport: usize,
-    ) -> (Self, Priority) {
+    pub(crate) fn of_connect(will: Option<&Will>, old_will: Option<usize>) -> (Self, Priority) {
         let will = will_bytes(will);
         let growth = will.saturating_sub(old_will.unwrap_or(0));
         let (session, priority) = match old_will {
@@ -59,7 +55,7 @@ impl Cost {
             None => (Self::SESSION, Priority::of_bytes(will)),
         };
         let cost = Self {
-            memory: session.memory + transport + growth,
+            memory: session.memory + growth,
             store: session.store + growth,
         };
         (cost, priority)

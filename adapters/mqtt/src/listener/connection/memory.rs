@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::info;
 use weida_engine::access::account::{Priority, Upload};
+use weida_net::TlsClient;
 
 use super::{BATCH_BYTES, CloseReason, ConnectionDriver};
 use crate::broker::io::MIN_READ_BYTES;
@@ -82,6 +83,9 @@ impl Turns {
 impl ConnectionDriver {
     /// Reads once, as much as the memory allows.
     pub(super) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if let Some(tls) = self.client_handle.tls() {
+            tls.set_has_turn(self.turns.current.is_some());
+        }
         let max_packet_bytes = match &self.turns.current {
             Some(packet) => packet.upload.bytes(),
             None if self.read.is_small() || self.buffers.may_read_ahead() => {
@@ -91,6 +95,11 @@ impl ConnectionDriver {
         };
         self.read
             .poll_fill_packet(&mut self.stream, cx, max_packet_bytes)
+    }
+
+    /// Returns whether a TLS record waits for memory, with any PINGREQ behind it.
+    pub(super) fn is_record_waiting(&self) -> bool {
+        self.client_handle.tls().is_some_and(TlsClient::is_waiting)
     }
 
     fn max_bytes_without_turn(&self) -> usize {

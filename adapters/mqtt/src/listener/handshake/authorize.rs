@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_engine::Untrusted;
-use weida_engine::access::account::{Account, Charge, Claim, Priority, Resource, TLS_BYTES};
+use weida_engine::access::account::{Account, Claim, Priority, Resource};
 use weida_engine::access::auth::{Identity, LimitReached, Permit, Registration};
 use weida_net::TlsClient;
 
@@ -33,8 +33,6 @@ pub(super) struct AcquiredSession {
     pub(super) session_guard: SessionGuard,
     pub(super) assigned_id: Option<String>,
     pub(super) registration: Registration,
-    /// The memory of the connection's TLS, if it has any.
-    pub(super) transport: Option<Box<Charge>>,
 }
 
 impl Handshake<'_> {
@@ -121,20 +119,13 @@ impl Handshake<'_> {
         let settings = server.session_settings(&login.identity);
         let is_stored = expiry_secs > 0 && settings.durable;
         let account = settings.budget.account();
-        let tls_bytes = if self.tls.is_some() { TLS_BYTES } else { 0 };
-        let (cost, priority) = Cost::of_connect(will, old_will, tls_bytes);
+        let (cost, priority) = Cost::of_connect(will, old_will);
         if !self.make_room(account, cost, priority, is_stored) {
             return Err(Some(ConnectRejection::LIMIT));
         }
-        let transport = if self.tls.is_none() {
-            None
-        } else if priority == Priority::Resume {
-            Some(Box::new(account.charge(Resource::Tls, TLS_BYTES)))
-        } else if let Some(charge) = account.charge_tls() {
-            Some(Box::new(charge))
-        } else {
-            return Err(Some(ConnectRejection::LIMIT));
-        };
+        if let Some(tls) = &self.tls {
+            tls.charge_to(account);
+        }
         let mut request = SessionRequest {
             clean_start: connect.clean_start,
             persistent: expiry_secs > 0,
@@ -178,7 +169,6 @@ impl Handshake<'_> {
             session_guard,
             assigned_id,
             registration,
-            transport,
         })
     }
 

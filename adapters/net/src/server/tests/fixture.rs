@@ -19,7 +19,7 @@ pub(crate) const SERIAL: u64 = 7;
 pub(crate) struct Fixture {
     pub(crate) ca: CertifiedIssuer<'static, KeyPair>,
     pub(crate) config: ServerTlsConfig,
-    server: ServerTls,
+    pub(crate) server: ServerTls,
     pub(crate) folder: TempDir,
 }
 
@@ -83,7 +83,7 @@ impl Fixture {
         let accept = async {
             let (mut stream, client) = self.server.accept(near).await?;
             stream.write_u8(0).await?;
-            let kind = stream.get_ref().1.handshake_kind();
+            let kind = stream.session().handshake_kind();
             Ok((client, kind == Some(HandshakeKind::Resumed)))
         };
         tokio::join!(accept, connect).0

@@ -10,11 +10,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::info;
 use weida_engine::access::account::Resource;
 use weida_engine::access::auth::{
-    ClientInfo, Identity, LimitReached, Login, LoginError, Permit, Registration, Revocation,
+    ClientInfo, Identity, InputMeter, LimitReached, Login, LoginError, Permit, Registration,
+    Revocation,
 };
 use weida_engine::access::sockets::SocketBuffers;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
@@ -43,6 +45,7 @@ pub(crate) struct PeerAuthenticator {
     pub(crate) number: u64,
     remote: Option<SocketAddr>,
     pub(crate) permit: Arc<Permit>,
+    input_meter: Mutex<InputMeter>,
     pub(crate) end: Arc<EndSignal>,
     login: OnceLock<Arc<PeerLogin>>,
     registration: OnceLock<Registration>,
@@ -103,6 +106,7 @@ impl PeerAuthenticator {
             gate,
             number,
             remote,
+            input_meter: Mutex::new(permit.input_meter()),
             permit: Arc::new(permit),
             end: Arc::default(),
             login: OnceLock::new(),
@@ -299,6 +303,10 @@ impl GatedConnection for PeerAuthenticator {
         closed: BoxFuture<'a, ()>,
     ) -> BoxFuture<'a, bool> {
         Box::pin(self.permit.wait_for_turn(first_bytes, closed))
+    }
+
+    fn record_handshake_input(&self, bytes: usize) {
+        self.input_meter.lock().record(bytes);
     }
 
     fn pace_key_exchange(&self) -> BoxFuture<'_, ()> {

@@ -12,6 +12,7 @@ use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, Sleep, sleep};
 use weida_engine::access::account::{Charge, Claim, Priority, Resource};
+use weida_net::TlsClient;
 
 use super::{Driver, Interrupt};
 
@@ -73,11 +74,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let account = self
             .shared
             .account(subject.as_ref().unwrap_or_else(|| client.principal()));
-        if self.shared.config.common.tls.is_some() && self.tls_memory.is_none() {
-            self.tls_memory = account.charge_tls();
-            if self.tls_memory.is_none() {
-                return false;
-            }
+        if let Some(tls) = &self.tls {
+            tls.charge_to(&account);
         }
         self.memory = account.charge_connection(CONNECTION_BYTES);
         self.output_room.charge = Some(account.charge(Resource::Output, 0));
@@ -123,7 +121,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let bytes = partial + self.input.bytes.len();
         // Heartbeats are no progress, but the bytes of a large frame are.
         let progress = partial + self.input.bytes.len() / STEP_BYTES * STEP_BYTES;
-        let is_held_back = progress > 0 && (!self.is_reading || self.is_full());
+        let is_record_waiting = || self.tls.as_ref().is_some_and(TlsClient::is_waiting);
+        let is_held_back =
+            progress > 0 && (!self.is_reading || self.is_full() || is_record_waiting());
         if progress != self.upload_progress.0 || is_held_back {
             self.upload_progress = (progress, Instant::now());
         }
@@ -140,6 +140,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             self.awaits_upload = true;
             let retry = sleep(TURN_INTERVAL).map(|()| Interrupt::Upload);
             self.interrupts.push(retry.boxed());
+        }
+        if let Some(tls) = &self.tls {
+            tls.set_has_turn(self.upload.is_some());
         }
     }
 }

@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -22,9 +22,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::AdmitError;
 use super::budget::{Budget, Rank};
 use super::rate::{Address, BURST, Schedule};
+use super::{AdmitError, Shared};
 use crate::access::auth::limit::{LimitReached, default_share};
 use crate::config::{Count, Limits};
 
@@ -36,6 +36,9 @@ pub(super) const MAX_UNPERMITTED_PER_ADDRESS: usize = 32;
 
 /// The number of connections that can wait for a handshake even if no session is free.
 pub(super) const MIN_WAITING: usize = 64;
+
+/// The number of handshakes that a listener may have even if other listeners use their memory.
+pub(super) const MIN_HANDSHAKES: usize = 64;
 
 /// How long a handshake keeps its place while it has cost the gateway nothing.
 pub(super) const INITIAL_PROTECTION: Duration = Duration::from_secs(2);
@@ -50,8 +53,7 @@ const MAX_IDLE_ADDRESSES: usize = 16_384;
 pub(super) struct State {
     pub(super) limits: Limits,
     pub(super) max_sessions: usize,
-    /// The connections of all listeners, which share the open files of the process.
-    pub(super) process_connections: Arc<AtomicUsize>,
+    pub(super) shared: Arc<Shared>,
     /// When each limit last refused a client.
     pub(super) reached: BTreeMap<LimitReached, Instant>,
     pub(super) next: u64,
@@ -80,7 +82,15 @@ pub(super) struct Connection {
     address: IpAddr,
     stage: Stage,
     arrived_at: Instant,
+    memory: Option<HandshakeCharge>,
     pub(super) evicted: CancellationToken,
+}
+
+/// A handshake's part of the memory for all handshakes.
+#[derive(Debug, Clone, Copy)]
+struct HandshakeCharge {
+    number: u64,
+    has_input: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,10 +150,11 @@ impl State {
             address,
             stage: Stage::New,
             arrived_at: Instant::now(),
+            memory: None,
             evicted,
         };
         self.connections.insert(number, connection);
-        self.process_connections.fetch_add(1, Ordering::Relaxed);
+        self.shared.connections.fetch_add(1, Ordering::Relaxed);
         self.set_listed(number, true);
         Ok(())
     }
@@ -195,7 +206,7 @@ impl State {
 
     /// Returns whether a waiting connection can use the file and the memory of an unused session.
     fn has_free_session(&self) -> bool {
-        let in_process = self.process_connections.load(Ordering::Relaxed);
+        let in_process = self.shared.connections.load(Ordering::Relaxed);
         self.connections.len() < self.max_sessions
             && in_process < default_share(self.limits.max_sessions.get())
     }
@@ -227,7 +238,10 @@ impl State {
     }
 
     fn has_free_place(&self) -> bool {
-        self.handshaking.len() < self.limits.max_handshakes.get()
+        let count = self.handshaking.len();
+        count < self.limits.max_handshakes.get()
+            && (count < MIN_HANDSHAKES
+                || self.shared.handshakes.has_room(self.limits.session_memory))
     }
 
     /// Starts the handshakes of queued connections for as long as there are places.
@@ -259,11 +273,53 @@ impl State {
         if let Some(per_second) = self.start_rate() {
             self.starts.record(per_second, Instant::now());
         }
+        if let Some(connection) = self.connections.get_mut(&number) {
+            connection.memory.get_or_insert_with(|| HandshakeCharge {
+                number: self.shared.handshakes.start(),
+                has_input: false,
+            });
+        }
         let protected_until = Instant::now() + INITIAL_PROTECTION;
         self.set_stage(number, Stage::Handshaking { protected_until });
         if let Some(turn) = self.wakers.remove(&number) {
             // If the client has just left, dropping its permit frees the place.
             let _: Result<(), ()> = turn.send(());
+        }
+    }
+
+    /// Charges the `bytes` that a connection has received so far. Returns whether it is still in its
+    /// handshake.
+    pub(super) fn charge_input(&mut self, number: u64, bytes: usize) -> bool {
+        let Some(connection) = self.connections.get_mut(&number) else {
+            return false;
+        };
+        let Some(charge) = &mut connection.memory else {
+            return false;
+        };
+        charge.has_input = true;
+        let has_evicted = self.shared.handshakes.charge_input(
+            connection.address,
+            charge.number,
+            &connection.evicted,
+            bytes,
+            self.limits.session_memory,
+        );
+        if has_evicted {
+            self.record_refusal(LimitReached::HandshakeMemory);
+        }
+        true
+    }
+
+    fn refund_handshake(&mut self, number: u64) {
+        if let Some(connection) = self.connections.get_mut(&number)
+            && let Some(charge) = connection.memory.take()
+        {
+            self.shared.handshakes.finish();
+            if charge.has_input {
+                self.shared
+                    .handshakes
+                    .refund_input(connection.address, charge.number);
+            }
         }
     }
 
@@ -300,6 +356,7 @@ impl State {
         };
         let address = connection.address;
         let is_first = !matches!(connection.stage, Stage::Permitted | Stage::Unpermitted);
+        self.refund_handshake(number);
         // This also keeps a connection without a permission from evicting itself.
         self.set_stage(number, Stage::Permitted);
         if !has_permission {
@@ -376,9 +433,10 @@ impl State {
     pub(super) fn remove(&mut self, number: u64) -> Option<Connection> {
         self.set_listed(number, false);
         self.wakers.remove(&number);
+        self.refund_handshake(number);
         let is_unanswered = self.unanswered.remove(&number);
         let connection = self.connections.remove(&number)?;
-        self.process_connections.fetch_sub(1, Ordering::Relaxed);
+        self.shared.connections.fetch_sub(1, Ordering::Relaxed);
         if let Some(address) = self.addresses.get_mut(&connection.address) {
             address.connections -= 1;
         }

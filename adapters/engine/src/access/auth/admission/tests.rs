@@ -265,8 +265,7 @@ async fn waiting_connections_of_all_listeners_leave_open_files() {
     };
     let count = Arc::default();
     let floods = [50, 100, 100].map(|max_sessions| {
-        let admission =
-            Admission::in_process(&limits, max_sessions, Arc::clone(&count), Arc::default());
+        let admission = Admission::in_process(&limits, max_sessions, Arc::clone(&count));
         Vec::from_iter((0..200).map(|from| admission.admit(address(from)).unwrap()))
     });
     let open = floods.map(|flood| flood.iter().filter(|permit| !permit.is_evicted()).count());
@@ -318,4 +317,69 @@ async fn successful_check_gives_its_turn_back() {
         permit.logged_in(true);
     }
     assert_eq!(began.elapsed(), Duration::ZERO);
+}
+
+/// Returns three listeners of a process with 128 MiB.
+fn small_process() -> [Arc<Admission>; 3] {
+    let limits = Limits {
+        session_memory: 96 << 20,
+        ..Limits::default()
+    };
+    let shared = Arc::default();
+    [(); 3].map(|()| Admission::in_process(&limits, DEFAULT_MAX_SESSIONS, Arc::clone(&shared)))
+}
+
+/// Returns a connection whose handshake has started at once, if it could.
+fn start_at_once(admission: &Arc<Admission>, from: u8) -> Option<Permit> {
+    let permit = admission.admit(address(from)).ok()?;
+    let turn = permit.wait_for_turn(ready(()), pending::<()>());
+    turn.now_or_never()?.then_some(permit)
+}
+
+#[tokio::test(start_paused = true)]
+async fn handshakes_of_all_listeners_wait_for_one_budget_and_ordinary_ones_stay() {
+    let [first, second, _] = small_process();
+    let fleet = Vec::from_iter(std::iter::from_fn(|| start_at_once(&first, 1)));
+    let others = Vec::from_iter(std::iter::from_fn(|| start_at_once(&second, 1)));
+    assert_eq!([fleet.len(), others.len()], [456, state::MIN_HANDSHAKES]);
+    for permit in fleet.iter().chain(&others) {
+        // A ClientHello, and a full record.
+        assert!(permit.input_meter().record(20 << 10));
+    }
+    assert!(!fleet.iter().chain(&others).any(Permit::is_evicted));
+
+    for permit in &fleet {
+        permit.logged_in(true);
+        assert!(!permit.input_meter().record(1 << 20));
+    }
+    assert!(start_at_once(&second, 1).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn address_that_holds_most_before_its_login_loses_its_oldest_at_any_listener() {
+    let listeners = small_process();
+    let device = start_at_once(&listeners[0], 2).unwrap();
+    device.input_meter().record(100 << 10);
+    let mut next = listeners.iter().cycle();
+    let flood = Vec::from_iter(std::iter::from_fn(|| start_at_once(next.next()?, 1)));
+    for permit in &flood {
+        permit.input_meter().record(64 << 10);
+    }
+    let evicted = flood
+        .iter()
+        .take_while(|permit| permit.is_evicted())
+        .count();
+    assert!(!flood[evicted..].iter().any(Permit::is_evicted));
+    let kept = flood.len() - evicted;
+    assert!((100..=(32 << 20) / (144 << 10)).contains(&kept), "{kept}");
+    assert!(!device.is_evicted());
+    assert_eq!(
+        listeners[0].reached_limits(),
+        [LimitReached::HandshakeMemory]
+    );
+    assert!(start_at_once(&listeners[1], 3).is_some());
+
+    drop((flood, device));
+    let shared = Arc::clone(&listeners[0].state.lock().shared);
+    assert!(shared.handshakes.has_room(0));
 }
