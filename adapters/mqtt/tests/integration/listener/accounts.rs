@@ -227,7 +227,8 @@ async fn retained_messages_of_one_login_leave_room() {
             6,
         ),
         (
-            |config| config.limits.session_memory = 1 << 20,
+            // The fifth message fits, however much of its packet is still charged as input.
+            |config| config.limits.session_memory = 1_140_000,
             Resource::Memory,
             5,
         ),
