@@ -65,7 +65,10 @@ mod tests {
     static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
     fn resident_mib() -> u64 {
-        crate::telemetry::process_metrics::anonymous_bytes().unwrap() >> 20
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        let (_, rest) = status.split_once("RssAnon:").unwrap();
+        let kib = rest.split_whitespace().next().unwrap();
+        kib.parse::<u64>().unwrap() >> 10
     }
 
     #[test]

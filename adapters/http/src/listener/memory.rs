@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 use weida_engine::access::account::{Account, Charge, Resource, Upload};
+use weida_engine::access::auth::address_group;
 
 use super::server::FREE_BODY_BYTES;
 
@@ -28,7 +29,7 @@ impl BodyMemory {
     pub(super) fn new(account: &Arc<Account>, address: IpAddr, max_bytes: usize) -> Self {
         Self {
             charge: account.charge(Resource::Memory, 0),
-            address,
+            address: address_group(Some(address)),
             max_bytes,
             upload: None,
         }
@@ -38,7 +39,7 @@ impl BodyMemory {
     /// does, so this needs no timeout.
     pub(super) async fn wait_for_room(&mut self, bytes: usize) {
         if bytes > FREE_BODY_BYTES {
-            let queue = || Upload::new(self.charge.account(), Some(self.address), self.max_bytes);
+            let queue = || Upload::new(self.charge.account(), self.address, self.max_bytes);
             let upload = self.upload.get_or_insert_with(queue);
             poll_fn(|cx| upload.poll_turn(cx)).await;
         }

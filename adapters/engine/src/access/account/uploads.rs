@@ -23,7 +23,6 @@ use smart_default::SmartDefault;
 use tokio::time::Instant;
 
 use super::{Account, Claim, Priority, Resource, room};
-use crate::access::auth::address_group;
 
 /// Turns take at most this part of the free memory.
 const FREE_DIVISOR: usize = 2;
@@ -204,13 +203,14 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Queues a message of at most `bytes` from a client at `address`.
-    pub fn new(account: &Arc<Account>, address: Option<IpAddr>, bytes: usize) -> Self {
+    /// Queues a message of at most `bytes` from a client whose address belongs to the
+    /// [group](crate::access::auth::address_group) `address`.
+    pub fn new(account: &Arc<Account>, address: IpAddr, bytes: usize) -> Self {
         let accounts = &account.accounts;
         let mut uploads = accounts.uploads.lock();
         let is_outsize = bytes > uploads.max_bytes / OUTSIZE_DIVISOR;
         let lane = uploads.lane(is_outsize);
-        let position = lane.push(account, address_group(address), bytes);
+        let position = lane.push(account, address, bytes);
         uploads.start_turns(accounts.free_memory());
         Self {
             account: Arc::clone(account),

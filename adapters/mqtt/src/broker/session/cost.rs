@@ -128,9 +128,14 @@ impl Session {
         }
     }
 
+    /// Returns what `filter` adds to the cost of the session's other filters.
+    pub(crate) fn filter_cost(&self, filter: &[u8]) -> Cost {
+        Cost::of_filter(filter, self.subscriptions().neighbours(filter))
+    }
+
     /// Charges a new subscription.
     pub(crate) fn charge_filter(&self, filter: &[u8]) {
-        let cost = self.subscriptions().cost_of(filter);
+        let cost = self.filter_cost(filter);
         self.recharge(Cost::default(), cost);
         self.charges.lock().subscriptions += 1;
         self.account().resize(Resource::Subscriptions, 0, 1);
@@ -138,7 +143,7 @@ impl Session {
 
     /// Undoes [`charge_filter`](Self::charge_filter).
     pub(crate) fn refund_filter(&self, filter: &[u8]) {
-        let cost = self.subscriptions().cost_of(filter);
+        let cost = self.filter_cost(filter);
         self.recharge(cost, Cost::default());
         let count = &mut self.charges.lock().subscriptions;
         if *count > 0 {
@@ -215,5 +220,40 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         self.refund_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::session::Subscriptions;
+    use crate::codec::TopicFilter;
+
+    fn cost(subscriptions: &Subscriptions, filter: &str) -> usize {
+        let filter = filter.as_bytes();
+        Cost::of_filter(filter, subscriptions.neighbours(filter)).memory
+    }
+
+    #[test]
+    fn cost_of_filters_does_not_depend_on_their_order() {
+        let texts = [
+            "a/b/c", "a/b/d", "a/b", "a/b-/c", "a/#", "a", "x/b/c", "a/b/c/+",
+        ];
+        let total = |order: &mut dyn Iterator<Item = &&str>| {
+            let mut subscriptions = Subscriptions::default();
+            let mut total = 0;
+            for text in order {
+                let filter = TopicFilter::parse(text).unwrap();
+                let before = cost(&subscriptions, text);
+                subscriptions.insert(&filter);
+                assert_eq!(cost(&subscriptions, text), before);
+                total += before;
+            }
+            total
+        };
+        let together = total(&mut texts.iter());
+        assert_eq!(together, total(&mut texts.iter().rev()));
+        let apart = texts.iter().map(|text| total(&mut std::iter::once(text)));
+        assert!(together < apart.sum());
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use weida_engine::Principal;
 use weida_engine::access::account::Account;
 
-use super::{Cost, Session};
+use super::Session;
 use crate::codec::{QoS, SubscribeOptions, SubscriptionId, TopicFilter};
 
 /// A topic filter as bytes.
@@ -51,14 +51,14 @@ impl Subscriptions {
         self.search(filter).is_ok()
     }
 
-    /// Returns what `filter` adds to the cost of the other filters.
-    pub(crate) fn cost_of(&self, filter: &[u8]) -> Cost {
+    /// Returns the filters that sort directly before and after `filter`.
+    pub(super) fn neighbours(&self, filter: &[u8]) -> impl Iterator<Item = &[u8]> {
         let (before, after) = match self.filters.binary_search_by(|key| (**key).cmp(filter)) {
             Ok(index) => (index, index + 1),
             Err(index) => (index, index),
         };
         let neighbours = [self.filters[..before].last(), self.filters.get(after)];
-        Cost::of_filter(filter, neighbours.into_iter().flatten().map(|key| &**key))
+        neighbours.into_iter().flatten().map(|key| &**key)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -113,33 +113,5 @@ impl Subscription {
     /// Returns whether its copies of QoS 1 and 2 messages are persisted.
     pub(crate) fn is_durable(&self) -> bool {
         self.options.max_qos != QoS::AtMostOnce && self.session.persister().is_durable()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cost_of_filters_does_not_depend_on_their_order() {
-        let texts = [
-            "a/b/c", "a/b/d", "a/b", "a/b-/c", "a/#", "a", "x/b/c", "a/b/c/+",
-        ];
-        let total = |order: &mut dyn Iterator<Item = &&str>| {
-            let mut subscriptions = Subscriptions::default();
-            let mut total = 0;
-            for text in order {
-                let filter = TopicFilter::parse(text).unwrap();
-                let cost = subscriptions.cost_of(filter.as_bytes()).memory;
-                subscriptions.insert(&filter);
-                assert_eq!(subscriptions.cost_of(filter.as_bytes()).memory, cost);
-                total += cost;
-            }
-            total
-        };
-        let together = total(&mut texts.iter());
-        assert_eq!(together, total(&mut texts.iter().rev()));
-        let apart = texts.iter().map(|text| total(&mut std::iter::once(text)));
-        assert!(together < apart.sum());
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::info;
 use weida_engine::access::account::{Priority, Upload};
+use weida_engine::access::auth::address_group;
 use weida_net::TlsClient;
 
 use super::{BATCH_BYTES, CloseReason, ConnectionDriver};
@@ -210,7 +211,7 @@ impl ConnectionDriver {
         }
         // The payload of a larger packet is discarded as it arrives.
         let bytes = total.min(self.server.config.max_packet_bytes());
-        let address = self.client_handle.peer_addr().ip();
+        let address = address_group(self.client_handle.peer_addr().ip());
         self.turns.current = Some(Box::new(LargePacket {
             upload: Upload::new(self.buffers.account(), address, bytes),
             received: self.read.bytes.len(),

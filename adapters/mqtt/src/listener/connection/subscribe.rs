@@ -203,7 +203,7 @@ impl ConnectionDriver {
         let is_durable = self.session.persister().is_durable();
         let journal = is_durable.then(|| self.session.journal());
         let priority = Priority::of_subscription(self.session.subscriptions().len());
-        let cost = self.session.subscriptions().cost_of(filter.as_bytes());
+        let cost = self.session.filter_cost(filter.as_bytes());
         cost.check(account, journal, priority, Priority::Normal)
     }
 

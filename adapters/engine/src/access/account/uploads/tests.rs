@@ -18,7 +18,7 @@ fn accounts() -> Arc<Accounts> {
 
 fn upload(accounts: &Arc<Accounts>, login: &str, host: u8, bytes: usize) -> Upload {
     let account = accounts.get(&Principal::user(login));
-    Upload::new(&account, Some([192, 0, 2, host].into()), bytes)
+    Upload::new(&account, [192, 0, 2, host].into(), bytes)
 }
 
 fn has_turn(upload: &mut Upload) -> bool {
