@@ -53,7 +53,7 @@ pub use self::process::{COPY_FOLDER, GatewayTable, StoreEngine, StoreSettings, S
 pub use self::reference::{
     DefaultKey, KeyDoc, KeyReference, TableReference, default_file, defaults, keys, reference,
 };
-pub(crate) use self::route::paths;
+pub(crate) use self::route::graph;
 pub use self::route::*;
 pub use self::schema::json_schema;
 pub use self::settings::{CANNOT_APPLY_CODE, needs_restart};

@@ -52,7 +52,8 @@ use self::rules::RouteRules;
 use self::spool_move::SpoolMove;
 use self::tap::{RouteTaps, Selector, Tap};
 use self::timer::Timer;
-use crate::config::{RouteConfig, paths};
+use crate::config::RouteConfig;
+use crate::config::graph::{self, Edge};
 use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, Unindexed};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
@@ -295,8 +296,8 @@ impl RouteHandle {
             storage.is_some_and(RouteStorage::is_durable) && settings.tick_period.is_none();
         let ends = shared.engine.prepare(settings);
         for (end, reason) in [
-            (End::Source, config.source.initial_status),
-            (End::Sink, config.sink.initial_status),
+            (End::Source, config.source.texts.initial_status),
+            (End::Sink, config.sink.texts.initial_status),
         ] {
             if let Some(reason) = reason {
                 ends.set_state(end, ConnectionState::Reconnecting(reason.into()));
@@ -342,7 +343,7 @@ impl RouteHandle {
         let route_tracer = RouteTracer::new(tracer, config);
         let is_checked =
             |rule: &&AclRule| !rule.deny_publish.is_empty() && !config.route.keeps_names();
-        let entries = paths::senders(config, all).into_iter();
+        let entries = graph::senders(config, all).into_iter();
         let sources = entries.filter_map(|entry| Some((entry.from.clone()?, entry.source.syntax)));
         shared.engine.set_name(self.name().clone());
         shared.engine.set_filter(Arc::new(RuleFilter {
@@ -630,9 +631,8 @@ impl RouteHandle {
 /// Returns `routes` in the order in which a message passes them: the readers of a path come after its
 /// writers.
 pub(crate) fn writers_first(routes: &[Arc<RouteHandle>]) -> Vec<Arc<RouteHandle>> {
-    let configs = routes.iter().map(|route| route.config());
-    let ends = Vec::from_iter(configs.map(|config| (&config.source, &config.sink)));
-    let order = paths::writers_first(&ends).into_iter();
+    let configs = Vec::from_iter(routes.iter().map(|route| route.config()));
+    let order = graph::upstream_first(&configs, &[Edge::Path]).into_iter();
     order.map(|index| Arc::clone(&routes[index])).collect()
 }
 

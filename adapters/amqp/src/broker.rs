@@ -6,8 +6,8 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weida_engine::adapter::{
-    ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, GraphNode, Instance,
-    NativeDeadLetters, ReadAhead, SinkCaps, SourceCaps, Task,
+    ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, Flow, GraphNode, Handover,
+    Instance, ReadAhead, Rejections, SinkCaps, SinkTexts, SourceCaps, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Secret, Section, Time};
 use weida_engine::{Adapter, Level, LossDescription, SessionRef, remedy, report};
@@ -250,32 +250,32 @@ pub enum Durability {
 
 /// Describes a source that reads a queue of `broker`.
 pub(crate) fn source_caps(broker: &str) -> SourceCaps {
-    SourceCaps {
-        is_queue: true,
-        native_dead_letters: NativeDeadLetters::Unverified,
+    let mut caps = SourceCaps {
+        rejections: Rejections::MaybeDeadLettered,
         read_ahead: ReadAhead::BytesOfAnySize,
-        dead_letter_overflow: DeadLetterOverflow::Block,
         node: GraphNode::Broker(broker.to_owned()),
-        initial_status: Some(NOT_CONNECTED),
-        loop_header: "x-weida-via or x_weida_via",
         ..SourceCaps::new(&AMQP)
-    }
+    };
+    caps.origin.flow = Flow::Queue;
+    caps.origin.dead_letter_overflow = DeadLetterOverflow::Block;
+    caps.texts.initial_status = Some(NOT_CONNECTED);
+    caps.texts.loop_header = "x-weida-via or x_weida_via";
+    caps
 }
 
 /// Describes a sink at `broker`. `is_durable` is whether a confirmed message is on stable storage.
 pub(crate) fn sink_caps(broker: &str, is_durable: bool) -> SinkCaps {
-    let max_ack = if is_durable {
-        (Level::Stored, CONSUMERS_UNKNOWN)
+    let handover = if is_durable {
+        Handover::at(Level::Stored, CONSUMERS_UNKNOWN)
     } else {
-        (Level::Accepted, DURABILITY_UNKNOWN)
+        Handover::at(Level::Accepted, DURABILITY_UNKNOWN)
     };
     SinkCaps {
-        confirms: max_ack.0,
-        max_ack,
+        handover,
         attempt_timeout: CONFIRM_TIMEOUT,
         rejects_cycles: true,
         node: GraphNode::Broker(broker.to_owned()),
-        initial_status: Some(NOT_CONNECTED),
+        texts: SinkTexts::until_connected(NOT_CONNECTED),
         ..SinkCaps::new(&AMQP)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use weida_engine::adapter::RouteEndSpec;
+use weida_engine::adapter::{Replies, RouteEndSpec};
 use weida_engine::config::{Diagnostics, Section};
 use weida_engine::{DeliveryClass, report};
 
@@ -28,7 +28,10 @@ pub(crate) fn length(
 pub(crate) fn request_is_sent_once<T>(end: &RouteEndSpec<T>, out: &mut Diagnostics) {
     let spec = &end.spec;
     let route = &spec.route;
-    if route.is_request && !spec.sink.ack_only && route.delivery() == DeliveryClass::AtLeastOnce {
+    if route.is_request
+        && spec.sink.replies != Replies::Never
+        && route.delivery() == DeliveryClass::AtLeastOnce
+    {
         report!(out, error "E038" at end.route_section.key("idempotent"),
             "requests to an AMQP broker are not retried";
             help: "remove `idempotent` and `delivery` from this route");

@@ -45,8 +45,9 @@ use std::future::{Future, ready};
 
 pub use self::bind_retries::{BindRetries, BindRetry, MaybeBound};
 pub use self::caps::{
-    DeadLetterOverflow, Exchange, GraphNode, InstanceCaps, NativeDeadLetters, OwnPath,
-    PayloadEncoder, Place, Preview, ReadAhead, Rejections, SinkCaps, SinkPreview, SourceCaps,
+    Acks, DeadLetterOverflow, Exchange, Flow, GraphNode, Handover, HttpRequests, InstanceCaps,
+    Origin, OwnPath, PayloadEncoder, Place, Preview, ReadAhead, Receiver, Rejections, Replies,
+    Senders, SinkCaps, SinkOrder, SinkPreview, SinkTexts, SourceCaps, SourceTexts, Spread,
     Subscriptions, Support, TextTemplate,
 };
 pub use self::component::{

@@ -51,6 +51,7 @@ pub mod adapter;
 #[cfg(feature = "cluster")]
 pub mod cluster;
 pub mod config;
+pub mod dyn_eq;
 pub mod engine;
 pub mod message;
 pub mod metrics;

@@ -8,8 +8,9 @@ use tokio::time::sleep;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow,
-    Deletions, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps, Place, ProbeResult,
-    ReadAhead, Rejections, SinkCaps, SourceCaps, Subscriptions, Task,
+    Deletions, EndContext, Flow, GatewaySettings, GraphNode, Handover, Instance, InstanceCaps,
+    Place, ProbeResult, ReadAhead, Rejections, SinkCaps, SinkOrder, SinkTexts, SourceCaps, Spread,
+    Subscriptions, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics};
 use weida_engine::{Level, report};
@@ -70,20 +71,23 @@ impl Adapter for KafkaAdapter {
     ) -> SourceCaps {
         source.check(cx.section, out);
         // There are no filters, because a record can carry the topic that it had before Kafka.
-        SourceCaps {
-            is_queue: true,
-            acks_in_order: true,
+        let mut caps = SourceCaps {
             read_ahead: ReadAhead::BytesOfAnySize,
-            reads_whole: Some("Kafka batch"),
+
             rejections: Rejections::Unsupported,
-            dead_letter_overflow: DeadLetterOverflow::Block,
+
             node: GraphNode::Broker(cx.instance().name.to_string()),
-            initial_status: Some(NOT_CONNECTED),
             place: Place::TopicHeader(SOURCE_TOPIC),
             readers_compete: true,
-            ordering_unit: "record key",
             ..SourceCaps::new(&KAFKA)
-        }
+        };
+        caps.origin.flow = Flow::Queue;
+        caps.origin.acks_in_order = true;
+        caps.origin.dead_letter_overflow = DeadLetterOverflow::Block;
+        caps.origin.ordering_unit = "record key";
+        caps.texts.initial_status = Some(NOT_CONNECTED);
+        caps.texts.reads_whole = Some("Kafka batch");
+        caps
     }
 
     fn sink_caps(
@@ -96,15 +100,14 @@ impl Adapter for KafkaAdapter {
             template: sink.topic.clone(),
             reserved: INTERNAL_TOPICS,
             deletions: Deletions::ByOwnName,
-            refuses_in_order: true,
-            is_partitioned: true,
-            confirms: Level::Accepted,
-            max_ack: (
+            order: SinkOrder::Strict,
+            spread: Spread::Partitioned,
+            handover: Handover::at(
                 Level::Accepted,
                 "Kafka confirms that all in-sync replicas have a record, without a sync to disk",
             ),
             node: GraphNode::Broker(cx.instance().name.to_string()),
-            initial_status: Some(NOT_CONNECTED),
+            texts: SinkTexts::until_connected(NOT_CONNECTED),
             ..SinkCaps::new(&KAFKA)
         }
     }

@@ -3,7 +3,9 @@
 mod broker;
 mod listener;
 
-use weida_engine::adapter::{AnyAdapter, Deletions, Exchange, SinkCaps, SourceCaps, Support};
+use weida_engine::adapter::{
+    Acks, AnyAdapter, Deletions, Exchange, Flow, Handover, Replies, SinkCaps, SourceCaps,
+};
 use weida_engine::engine::Unroutable;
 
 pub use self::broker::MqttBroker;
@@ -32,25 +34,28 @@ const fn sink_exchange(sink: &SinkConfig) -> Exchange {
 fn source_caps(filters: Vec<String>, qos: u8) -> SourceCaps {
     let mut caps = SourceCaps::new(&MQTT);
     caps.filters = filters;
-    caps.acks_in_order = true;
-    caps.needs_prompt_acks = true;
+    caps.origin.acks_in_order = true;
+    caps.origin.flow = Flow::Impatient;
     if qos == 0 {
-        caps.acks = Support::No(QOS_0_REASON);
+        caps.origin.acks = Acks::None(QOS_0_REASON);
     }
     caps
 }
 
 /// Describes what the sinks at listeners and at brokers have in common.
 fn sink_caps(sink: &SinkConfig) -> SinkCaps {
-    let caps = match sink.qos.get() {
-        0 => SinkCaps::unconfirmed(&MQTT, QOS_0_REASON),
-        _ => SinkCaps::new(&MQTT),
-    };
+    let mut caps = SinkCaps::new(&MQTT);
+    if sink.qos.get() == 0 {
+        caps.handover = Handover::unconfirmed(QOS_0_REASON);
+    }
+    if sink.reply == Some(ReplyMode::None) {
+        caps.replies = Replies::Never;
+    }
     SinkCaps {
         template: sink.topic.clone(),
         reserved: RESERVED_TOPICS,
         deletions: Deletions::Applied,
-        ack_only: sink.reply == Some(ReplyMode::None),
+
         unroutable: Unroutable::Filter,
         forgets_unless: (!sink.retain).then_some(crate::routes::headers::RETAINED_HEADERS),
         ..caps

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
-    Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, Deletions,
-    EndContext, Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters,
-    Place, ProbeResult, ReadAhead, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    Acks, Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, Deletions,
+    EndContext, Exchange, Flow, GatewaySettings, GraphNode, Handover, Instance, InstanceCaps,
+    Place, ProbeResult, ReadAhead, Rejections, Replies, SinkCaps, SinkTexts, SourceCaps,
+    Subscriptions, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, format_size};
 use weida_engine::engine::Unroutable;
@@ -90,34 +91,31 @@ impl Adapter for NatsAdapter {
             reply_prefixes: routes::inbox_prefixes(&broker.options.nats.inbox_prefix),
             node: GraphNode::Broker(broker.name.to_string()),
             place: place(source.bucket.as_deref()),
-            initial_status: Some(NOT_CONNECTED),
-            reads_whole: Some("NATS message"),
-            loop_header: "Weida-Via",
             ..SourceCaps::new(&NATS)
         };
+        caps.texts.initial_status = Some(NOT_CONNECTED);
+        caps.texts.reads_whole = Some("NATS message");
+        caps.texts.loop_header = "Weida-Via";
         if source.bucket.is_some() {
-            let reason = Support::No("a bucket watch can skip intermediate values");
             caps.read_ahead = ReadAhead::MaxInFlight;
-            caps.acks = reason;
-            caps.redelivers = reason;
+            caps.origin.acks = Acks::None("a bucket watch can skip intermediate values");
             caps.filters = vec![source.watched_keys().to_owned()];
         } else if source.stream.is_some() {
-            caps.is_queue = true;
+            caps.origin.flow = Flow::Queue;
             caps.read_ahead = ReadAhead::MaxInFlight;
             caps.readers_compete = source.consumer.is_some();
-            caps.native_dead_letters = NativeDeadLetters::Yes;
-            caps.dead_letter_overflow = DeadLetterOverflow::Block;
+            caps.rejections = Rejections::DeadLettered;
+            caps.origin.dead_letter_overflow = DeadLetterOverflow::Block;
         } else {
-            caps.acks = Support::No(NOT_STORED);
-            caps.redelivers = Support::No(NOT_STORED);
+            caps.origin.acks = Acks::None(NOT_STORED);
             // The server disconnects a subscriber that stops reading, so bursts need a larger
             // buffer.
-            caps.backpressure = false;
-            caps.buffer = (8192, 64 << 20);
+            caps.origin.flow = Flow::Unpaced;
+            caps.origin.buffer = (8192, 64 << 20);
             let in_group = "across the members of a queue group";
-            caps.out_of_order_reason = source.queue.is_some().then_some(in_group);
+            caps.origin.out_of_order_reason = source.queue.is_some().then_some(in_group);
             caps.readers_compete = source.queue.is_some();
-            caps.losses.push(core_loss());
+            caps.texts.losses.push(core_loss());
         }
         if caps.filters.is_empty() {
             caps.filters.push(">".to_owned());
@@ -133,7 +131,7 @@ impl Adapter for NatsAdapter {
         let broker = cx.instance();
         let target = sink.target(cx.scope.is_request);
         sink.check(&target, cx.section, out);
-        let max_ack = match target {
+        let (level, reason) = match target {
             Target::Stream { .. } | Target::Put { .. } if broker.options.nats.sync_always => (
                 Level::Stored,
                 "a stream stores messages, but does not process them",
@@ -152,22 +150,22 @@ impl Adapter for NatsAdapter {
             template: sink.subject.clone(),
             template_key: "subject",
             reserved: reserved_subjects(&target, &broker.options.nats.inbox_prefix),
-            confirms: max_ack.0,
-            max_ack,
-            ack_only: cx.scope.is_request
-                && !matches!(target, Target::Request(_) | Target::Get { .. }),
+            handover: Handover::at(level, reason),
             node: GraphNode::Broker(broker.name.to_string()),
             place: place(sink.bucket.as_deref()),
-            initial_status: Some(NOT_CONNECTED),
+            texts: SinkTexts::until_connected(NOT_CONNECTED),
             ..SinkCaps::new(&NATS)
         };
+        if cx.scope.is_request && !matches!(target, Target::Request(_) | Target::Get { .. }) {
+            caps.replies = Replies::Never;
+        }
         if matches!(target, Target::Put { .. }) {
             caps.deletions = Deletions::Applied;
         }
         if matches!(target, Target::Subject | Target::Request(_)) {
-            caps.reliable = Support::No(NOT_STORED);
+            caps.handover.reliable = Support::No(NOT_STORED);
             caps.unroutable = Unroutable::Filter;
-            caps.losses.push(core_loss());
+            caps.texts.losses.push(core_loss());
         }
         caps
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, Deletions, EndContext,
-    GatewaySettings, Incident, IncidentKind, Instance, InstanceCaps, ProbeResult, SinkCaps,
-    SourceCaps, Support, Task,
+    GatewaySettings, Handover, Incident, IncidentKind, Instance, InstanceCaps, ProbeResult,
+    SinkCaps, SinkOrder, SinkTexts, SourceCaps, Spread, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::message::names::TEXT;
@@ -137,14 +137,13 @@ impl Adapter for PostgresAdapter {
             columns: Vec::from_iter(sink.columns.clone()),
             payload_encoder: Some(Arc::<RowPreview>::clone(&preview)),
             preview: Some(preview),
-            fixed_destination: true,
+            spread: Spread::Fixed,
             deletions: Deletions::Filtered,
-            refuses_in_order: true,
+            order: SinkOrder::Strict,
             names_senders: Support::No("a row has no headers"),
-            confirms: Level::Stored,
-            max_ack: (Level::Stored, "a commit does not say who has read a row"),
+            handover: Handover::at(Level::Stored, "a commit does not say who has read a row"),
             attempt_timeout: UNRESPONSIVE_AFTER,
-            initial_status: Some("the server was not reached yet"),
+            texts: SinkTexts::until_connected("the server was not reached yet"),
             ..SinkCaps::new(&TEXT)
         }
     }

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use weida_core::validate_endpoint_path;
 use weida_engine::access::auth::PrincipalKind;
 use weida_engine::adapter::{
-    ComponentError, ComponentSpec, DeadLetterOverflow, Deletions, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, OwnPath, ProbeResult, RETURN_SUFFIX, Rejections,
-    SinkCaps, SourceCaps, Support, Task, WatchedCounter,
+    Acks, ComponentError, ComponentSpec, DeadLetterOverflow, Deletions, EndContext, Exchange, Flow,
+    GatewaySettings, Handover, Instance, InstanceCaps, OwnPath, ProbeResult, RETURN_SUFFIX,
+    Receiver, Rejections, Replies, SinkCaps, SourceCaps, Spread, Support, Task, WatchedCounter,
 };
 use weida_engine::config::{Bind, Diagnostics, ListenerConfig, Section};
 use weida_engine::engine::{DeadLetterTarget, Unroutable};
@@ -124,58 +124,54 @@ impl Adapter for WeidaAdapter {
         source.check_queue_keys(cx.section, out);
         if source.weida == SITE_EVENTS {
             cx.section.reject(&["pattern"], "`$sites`", out);
-            return SourceCaps {
-                address: Some(source.weida.clone()),
-                filters: vec!["#".to_owned()],
-                can_retain_undeliverable: false,
-                ..SourceCaps::new(&WEIDA)
-            };
+            let mut caps = SourceCaps::new(&WEIDA);
+            caps.address = Some(source.weida.clone());
+            caps.filters = vec!["#".to_owned()];
+            caps.origin.can_retain_undeliverable = false;
+            return caps;
         }
         let filters = source.filters();
-        let caps = SourceCaps {
+        let mut caps = SourceCaps {
             node: end_node(check_address(&mut source.weida, binds, cx, out), own_path),
             own_path,
-            has_peer_names: true,
-            loop_header: "extension 65",
+
             address: Some(source.weida.clone()),
             filters: Vec::from_iter(filters.iter().map(|filter| filter.as_str().to_owned())),
             ..SourceCaps::new(&WEIDA)
         };
+        caps.origin.senders.has_peer_names = true;
+        caps.texts.loop_header = "extension 65";
+        if !binds {
+            caps.texts.initial_status = Some(NOT_CONNECTED);
+        }
         match pattern {
-            // The gateway adds what follows from the path's writers.
-            SourcePattern::Subscribe if own_path == Some(OwnPath::Published) => SourceCaps {
-                rejections: Rejections::Unsupported,
-                dead_letter_overflow: DeadLetterOverflow::Block,
-                ..caps
-            },
-            SourcePattern::Subscribe => SourceCaps {
-                acks: Support::No("a weida publisher does not wait for acknowledgements"),
-                fan_out: true,
-                can_retain_undeliverable: false,
-                rejections: Rejections::Unsupported,
-                initial_status: Some(NOT_CONNECTED),
-                ..caps
-            },
+            // The gateway replaces the origin with that of the path's writers.
+            SourcePattern::Subscribe if own_path == Some(OwnPath::Published) => {
+                caps.rejections = Rejections::Unsupported;
+                caps.origin.dead_letter_overflow = DeadLetterOverflow::Block;
+            }
+            SourcePattern::Subscribe => {
+                caps.rejections = Rejections::Unsupported;
+                caps.origin.acks =
+                    Acks::None("a weida publisher does not wait for acknowledgements");
+                caps.origin.flow = Flow::FanOut;
+                caps.origin.can_retain_undeliverable = false;
+            }
             // A pusher that does not request a delivery report gets its transport receipt (QUIC's
             // acknowledgement of the stream) before the route sees the message. It then discards
             // the message, so a rejection loses it.
-            SourcePattern::Pull => SourceCaps {
-                is_queue: true,
-                can_retain_undeliverable: false,
-                rejections: Rejections::Lost,
-                ..caps
-            },
-            SourcePattern::Reply => SourceCaps {
-                initial_status: (!binds).then_some(NOT_CONNECTED),
-                ..caps
-            },
-            SourcePattern::Queue => SourceCaps {
-                is_queue: true,
-                dead_letter_overflow: DeadLetterOverflow::Block,
-                initial_status: (!binds).then_some(NOT_CONNECTED),
-                ..caps
-            },
+            SourcePattern::Pull => {
+                caps.rejections = Rejections::Lost;
+                caps.origin.flow = Flow::Queue;
+                caps.origin.can_retain_undeliverable = false;
+            }
+            SourcePattern::Reply => {}
+            SourcePattern::Queue => {
+                caps.origin.flow = Flow::Queue;
+                caps.origin.dead_letter_overflow = DeadLetterOverflow::Block;
+            }
         }
+        caps
     }
 
     fn sink_caps(
@@ -187,53 +183,52 @@ impl Adapter for WeidaAdapter {
         let binds = sink.path().is_some();
         sink.pattern = Some(pattern);
         sink.check_queue_keys(cx.section, out);
-        let caps = match pattern {
-            SinkPattern::Publish => SinkCaps {
-                fan_out: true,
-                completes_immediately: true,
-                spool: Support::No("weida subscribers get a message at once or never"),
-                unroutable: Unroutable::Filter,
-                ..SinkCaps::unconfirmed(&WEIDA, "weida subscribers do not acknowledge")
-            },
-            SinkPattern::Push => SinkCaps {
-                fixed_destination: true,
-                confirms: Level::Accepted,
-                max_ack: (Level::Processed, "`processed` is the highest level"),
-                peer_reports: true,
-                attempt_timeout: SinkCaps::new(&WEIDA).attempt_timeout + sink.max_delay(),
-                ..SinkCaps::new(&WEIDA)
-            },
-            SinkPattern::Queue | SinkPattern::Subscriptions => SinkCaps {
-                fixed_destination: pattern == SinkPattern::Queue
-                    && PeerPath::parse(&sink.weida).is_none(),
-                confirms: Level::Stored,
-                max_ack: (
-                    Level::Stored,
-                    "a queue confirms a message when it is on disk",
-                ),
-                acks_from_store: true,
-                // In memory, the messages for one site's full queue would hold up the other sites.
-                keeps_received: PeerPath::parse(&sink.weida).is_some(),
-                unroutable: Unroutable::Filter,
-                ..SinkCaps::new(&WEIDA)
-            },
-            SinkPattern::Request => SinkCaps {
-                max_ack: (
-                    Level::Receipt,
-                    "a weida replier confirms only the receipt, or replies",
-                ),
-                acks_before_reply: true,
-                times_out_request_attempts: true,
-                ..SinkCaps::new(&WEIDA)
-            },
-        };
+        let mut caps = SinkCaps::new(&WEIDA);
+        match pattern {
+            SinkPattern::Publish => {
+                caps.handover = Handover {
+                    receiver: Receiver::InstantSubscribers,
+                    spool: Support::No("weida subscribers get a message at once or never"),
+                    ..Handover::unconfirmed("weida subscribers do not acknowledge")
+                };
+                caps.unroutable = Unroutable::Filter;
+            }
+            SinkPattern::Push => {
+                caps.handover = Handover {
+                    receiver: Receiver::Peer,
+                    confirms: Level::Accepted,
+                    ..Handover::at(Level::Processed, "`processed` is the highest level")
+                };
+                caps.spread = Spread::Fixed;
+                caps.attempt_timeout += sink.max_delay();
+            }
+            SinkPattern::Queue | SinkPattern::Subscriptions => {
+                let reason = "a queue confirms a message when it is on disk";
+                caps.handover = Handover::at(Level::Stored, reason);
+                caps.handover.receiver = Receiver::Store;
+                if PeerPath::parse(&sink.weida).is_some() {
+                    // In memory, the messages for one site's full queue would hold up the other sites.
+                    caps.handover.receiver = Receiver::SiteQueues;
+                } else if pattern == SinkPattern::Queue {
+                    caps.spread = Spread::Fixed;
+                }
+                caps.unroutable = Unroutable::Filter;
+            }
+            SinkPattern::Request => {
+                caps.handover.max_ack.1 = "a weida replier confirms only the receipt, or replies";
+                caps.replies = Replies::AfterReceipt;
+            }
+        }
+        if !binds {
+            caps.texts.initial_status = Some(NOT_CONNECTED);
+        }
         SinkCaps {
             node: end_node(sink.check_address(cx, out), sink.own_path()),
             own_path: sink.own_path(),
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
             deletions: Deletions::Applied,
-            initial_status: (!binds).then_some(NOT_CONNECTED),
+
             ..caps
         }
     }

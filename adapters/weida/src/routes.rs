@@ -370,7 +370,7 @@ impl ActiveRoutes {
                 .filter_map(|listener| listener.publisher(path, route.stats()))
                 .collect(),
             gateways: Arc::clone(self.subscribers.entry(path.to_owned()).or_default()),
-            has_readers: route.spec().sink.has_readers,
+            has_readers: route.spec().sink.has_readers(),
             awaited_readers: Mutex::default(),
             shortage: Mutex::default(),
         });

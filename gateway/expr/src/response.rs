@@ -20,7 +20,7 @@ const UNCERTAIN: u16 = 500;
 /// An expression over the response to a request.
 ///
 /// Its value is `true`, `false`, a status code, or a map with `status` and an optional `error`.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct OutcomeExpression(Expression);
 
 impl OutcomeExpression {

@@ -170,7 +170,7 @@ pub(super) fn check_broker(
     let is_weida = |end: &AnyEnd| end.adapter.end_key.is_some();
     let reports_stored = |route: &&RouteConfig| {
         (route.is_from_peer() && route.source.own_path.is_none())
-            || (is_weida(&route.to) && route.spec.sink.acks_from_store)
+            || (is_weida(&route.to) && route.spec.sink.handover.is_to_store())
     };
     if let Ok(Err(help)) = log.map(|log| log.check_syncs())
         && let Some(route) = routes.iter().find(reports_stored)

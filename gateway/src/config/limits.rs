@@ -304,7 +304,7 @@ pub fn summary(config: &Config) -> String {
 fn describe_whole_reads(config: &Config) -> String {
     let routes = config.routes.iter();
     let mut units: Vec<&str> = routes
-        .filter_map(|route| route.source.reads_whole)
+        .filter_map(|route| route.source.texts.reads_whole)
         .collect();
     if units.is_empty() {
         return String::new();

@@ -285,6 +285,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         root: &root,
         adapters: &input.adapters,
         instances: &instances,
+        listeners: &route::listener_addresses(&instances),
         settings: &settings,
         // Its errors are reported below.
         acl: &acl::read(
@@ -295,7 +296,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         ),
         data_dir: &gateway.data_dir,
     };
-    let (routes, disabled_routes) = route::load(scope, memory.map(|memory| memory.high), out);
+    let (routes, disabled_routes) = route::load(scope, out);
     let ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
     limits::apply_message_size_limits(&mut instances, &ends, &settings.limits, &root, out);
 

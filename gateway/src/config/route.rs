@@ -3,21 +3,32 @@
 //! A route has two ends: its source (`from`) and its destination (`to`). The adapter of each end
 //! reports what that end supports (`SourceCaps`, `SinkCaps`), and the route's delivery guarantee
 //! and defaults are derived from those capabilities.
+//!
+//! | Step | Result | Needs |
+//! | --- | --- | --- |
+//! | [`read`] | a draft of each route, which together form the [`graph`] | the tables |
+//! | [`resolve`] | each route's guarantee, names and expressions | the routes that feed it |
+//! | [`plan`] | each route's [`RouteConfig`] | all routes |
 
 pub(super) mod budget;
 mod calls;
 mod cycles;
-mod derive;
+mod dead_letters;
 mod duplex;
 mod ends;
 mod expressions;
+pub(crate) mod graph;
 mod guarantee;
 mod otherwise;
-pub(crate) mod paths;
+mod paths;
+mod plan;
+mod read;
 mod readers;
 mod replies;
+mod resolve;
 mod settings;
 mod table;
+mod templates;
 mod timer;
 
 use std::collections::HashMap;
@@ -28,15 +39,18 @@ use std::time::Duration;
 
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
-    AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, GatewaySettings, OwnPath, RouteEnd,
-    RouteSpec,
+    AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, EndScope, Flow, GatewaySettings,
+    ListenerAddresses, OwnPath, RouteEnd, RouteSpec, SinkCaps, SourceCaps,
 };
 use weida_engine::config::{Diagnostics, Location, Section};
 use weida_engine::report;
-use weida_engine::{Pattern, RouteId, Template};
+use weida_engine::{DeliveryClass, Pattern, RouteId, Template};
 use weida_expr::Pipeline;
 
 pub(super) use self::expressions::descriptor_copy;
+use self::graph::{Edge, Vertex};
+use self::plan::Planner;
+use self::resolve::Resolved;
 pub use self::table::{
     Buffer, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions, DeadLetterTo, Dedup,
     EndTarget, Protobuf, RateLimit, ReplyOptions, Report, Retry, RouteOptions, Timer,
@@ -55,67 +69,73 @@ pub(super) struct RouteScope<'a> {
     pub(super) adapters: &'a [AnyAdapter],
     /// The brokers and listeners whose tables were read successfully.
     pub(super) instances: &'a [AnyInstance],
+    pub(super) listeners: &'a [ListenerAddresses],
     pub(super) settings: &'a GatewaySettings,
     pub(super) acl: &'a [AclRule],
     pub(super) data_dir: &'a Path,
+}
+
+impl<'a> RouteScope<'a> {
+    /// Returns the context for validating a route's source or destination. It starts as a one-way
+    /// route with an unknown source.
+    const fn of_end(self, route: &'a str) -> EndScope<'a> {
+        EndScope {
+            route,
+            is_request: false,
+            source: None,
+            listeners: self.listeners,
+            settings: self.settings,
+        }
+    }
+}
+
+/// Returns the addresses of the listeners among `instances`.
+pub(super) fn listener_addresses(instances: &[AnyInstance]) -> Vec<ListenerAddresses> {
+    let listeners = instances
+        .iter()
+        .filter(|instance| instance.listener().is_some());
+    let addresses = listeners.map(|listener| ListenerAddresses {
+        name: Arc::clone(&listener.name),
+        protocol: listener.adapter.protocol,
+        addresses: listener.caps.addresses.clone(),
+    });
+    addresses.collect()
 }
 
 /// Reads and checks all routes, and returns the enabled and the disabled ones in file order.
 /// Routes that the gateway adds, for an opposite direction or for dead letters, come last.
 pub(super) fn load(
     scope: RouteScope<'_>,
-    memory_high: Option<u64>,
     out: &mut Diagnostics,
 ) -> (Vec<RouteConfig>, Vec<RouteConfig>) {
-    let mut loader = derive::RouteLoader::new(scope);
-    let sections = readers::with_default_patterns(&scope.root.sections("route"));
-    let routes = loader.routes(&sections, out).into_iter();
-    let (mut routes, disabled): (Vec<_>, Vec<_>) = routes.partition(|(_, options)| options.enabled);
-    let return_routes = routes
-        .iter()
-        .filter_map(|(route, options)| loader.return_route(route, options, out));
-    routes.extend(return_routes.collect::<Vec<_>>());
-    let dead_letter_routes = routes
-        .iter()
-        .filter_map(|(route, options)| loader.dead_letter_route(route, options, out));
-    routes.extend(dead_letter_routes.collect::<Vec<_>>());
+    let resolved = resolve::all(&read::drafts(scope, out), scope, out).into_iter();
+    let (enabled, disabled): (Vec<_>, Vec<_>) =
+        resolved.partition(|route| route.draft.options.enabled);
     // These do not run, but their stored messages must not pass to another route.
-    let reserved: Vec<_> = disabled
-        .iter()
-        .filter_map(|(route, options)| loader.dead_letter_route(route, options, out))
-        .collect();
-    let all = reserved.iter().chain(&routes).chain(&disabled);
-    check_unique_ids(all.map(|(route, _)| route), out);
-
-    // These steps need all routes. The options end here, so running code cannot read them.
-    let (mut routes, options): (Vec<_>, Vec<_>) = routes.into_iter().unzip();
-    otherwise::link(&mut routes, &options, out);
-    cycles::mark_two_way(&mut routes);
-    paths::mark_reversals(&mut routes);
-    replies::confine(&mut routes, &options);
-    if scope.acl.iter().any(|rule| !rule.deny_publish.is_empty()) {
-        paths::show_readers_to_listeners(&mut routes);
-    }
-    cycles::check(&routes, &options, out);
-    budget::apply(&mut routes, &options, memory_high);
-    routes.iter_mut().for_each(calls::complete_request_spec);
-    let disabled = disabled.into_iter().map(|(route, _)| route).collect();
-    (routes, disabled)
+    let (reserved, disabled): (Vec<_>, Vec<_>) =
+        (disabled.into_iter()).partition(|route| Edge::to(route) == Some(Edge::DeadLetters));
+    check_unique_ids(reserved.iter().chain(&enabled).chain(&disabled), out);
+    otherwise::check(&enabled, out);
+    // The options end here, so running code cannot read them.
+    let planner = Planner::new(scope, &enabled);
+    let plan = |routes: &[Resolved]| Vec::from_iter(routes.iter().map(|route| planner.plan(route)));
+    let routes = plan(&enabled);
+    cycles::check(&routes, &enabled, out);
+    (routes, plan(&disabled))
 }
 
 /// Reports each route that has the ID of an earlier one.
-fn check_unique_ids<'a>(routes: impl Iterator<Item = &'a RouteConfig>, out: &mut Diagnostics) {
+fn check_unique_ids<'a>(routes: impl Iterator<Item = &'a Resolved>, out: &mut Diagnostics) {
     let mut owners = HashMap::new();
-    for config in routes {
-        let route = &config.route;
+    for Resolved { draft: route, .. } in routes {
         let owner = *owners.entry(&route.id).or_insert(&route.name);
         if *owner != route.name {
-            let key = if config.section.has("id") {
+            let key = if route.section.has("id") {
                 "id"
             } else {
                 "name"
             };
-            report!(out, error "E010" at config.section.value(key),
+            report!(out, error "E010" at route.section.value(key),
                 "routes `{owner}` and `{}` both have the ID `{}`", route.name, route.id;
                 help: "set another `id` on the route that should start with no state; \
                        the default is the route's name");
@@ -131,7 +151,7 @@ fn check_unique_ids<'a>(routes: impl Iterator<Item = &'a RouteConfig>, out: &mut
 pub struct RouteConfig {
     /// The part of the configuration that adapters use.
     pub spec: Arc<RouteSpec>,
-    /// The source, or `None` if the route carries dead letters or has an `own_source`.
+    /// The source, or `None` if the route has an `own_source`.
     pub from: Option<AnyEnd>,
     /// The source, if it is a part of the gateway.
     pub own_source: Option<OwnSource>,
@@ -166,7 +186,7 @@ pub struct RouteConfig {
     pub destination_label: String,
     /// The destination's weida path or URL.
     pub weida_address: Option<String>,
-    pub(super) shared_keys: paths::SharedKeys,
+
     /// The `[[route]]` table as written, which only the loader may read.
     pub(super) section: Section,
 }
@@ -178,6 +198,8 @@ pub enum OwnSource {
     Timer(Duration),
     /// The replies that the destination of this route gives.
     Replies(RouteId),
+    /// The dead letters of this route.
+    DeadLetters(RouteId),
 }
 
 /// The limits of one route's dead-letter queue.
@@ -235,7 +257,47 @@ impl Deref for RouteConfig {
     }
 }
 
+impl Vertex for RouteConfig {
+    fn id(&self) -> &RouteId {
+        &self.route.id
+    }
+
+    fn source(&self) -> &SourceCaps {
+        &self.source
+    }
+
+    fn sink(&self) -> &SinkCaps {
+        &self.sink
+    }
+
+    fn own_source(&self) -> Option<&OwnSource> {
+        self.own_source.as_ref()
+    }
+}
+
 impl RouteConfig {
+    /// Returns the routes that bring messages to this reader of a path, each with the reason why its
+    /// messages are only at-most-once on that way, if they are.
+    pub(crate) fn outer_guarantees<'a>(
+        &'a self,
+        all: &'a [Self],
+    ) -> Vec<(&'a Self, Option<&'static str>)> {
+        let limit = |route: &Self| {
+            let is_limited = route.route.delivery() == DeliveryClass::AtMostOnce;
+            is_limited.then(|| route.delivery_limit.unwrap_or("as configured"))
+        };
+        let reliable = graph::roots(self, all, &[Edge::Path], |route| limit(route).is_none());
+        let guarantee = |entry: &'a Self| {
+            let is_reliable = reliable.iter().any(|other| std::ptr::eq(*other, entry));
+            let between = (!is_reliable).then_some("a route between is at-most-once");
+            (entry, limit(entry).or_else(|| limit(self)).or(between))
+        };
+        graph::entries(self, all)
+            .into_iter()
+            .map(guarantee)
+            .collect()
+    }
+
     /// Returns the route's source and destination. A route without [`from`](Self::from) has only a
     /// destination.
     pub fn ends(&self) -> impl Iterator<Item = RouteEnd<'_>> {
@@ -312,10 +374,13 @@ impl RouteConfig {
     /// Splits the topic of a test message from its query, which is empty unless the route reads
     /// URLs and sees their queries.
     pub(crate) fn split_query<'a>(&self, target: &'a str) -> (&'a str, &'a str) {
-        match target.split_once('?') {
-            Some((path, _)) if self.source.signature_header.is_some() => (path, ""),
-            Some(parts) if self.source.topics_are_paths => parts,
-            _ => (target, ""),
+        match target
+            .split_once('?')
+            .zip(self.source.origin.senders.http.as_ref())
+        {
+            Some(((path, _), http)) if http.signature_header.is_some() => (path, ""),
+            Some((parts, _)) => parts,
+            None => (target, ""),
         }
     }
 
@@ -353,10 +418,12 @@ impl RouteConfig {
     pub fn pattern(&self) -> Pattern {
         match (self.is_from_peer(), self.route.is_request) {
             (true, true) => Pattern::Reply,
-            (true, false) if self.source.fan_out || self.is_reader() => Pattern::Subscribe,
+            (true, false) if self.source.origin.flow == Flow::FanOut || self.is_reader() => {
+                Pattern::Subscribe
+            }
             (true, false) => Pattern::Pull,
             (false, true) => Pattern::Request,
-            (false, false) if self.sink.completes_immediately || self.sink.has_readers => {
+            (false, false) if self.sink.handover.is_instant() || self.sink.has_readers() => {
                 Pattern::Publish
             }
             (false, false) => Pattern::Push,

@@ -26,7 +26,7 @@ const KEYS: [AdvisedKey; 7] = [
     },
     AdvisedKey {
         mention: "`timeout`",
-        is_accepted: |route| has_table(route) && !route.sink.completes_immediately,
+        is_accepted: |route| has_table(route) && !route.sink.handover.is_instant(),
     },
     AdvisedKey {
         mention: "`on_unroutable`",
@@ -52,7 +52,7 @@ fn has_table(route: &RouteConfig) -> bool {
 }
 
 fn can_spill(route: &RouteConfig) -> bool {
-    route.sink.spool.is_yes()
+    route.sink.handover.spool.is_yes()
         && !route.route.is_request
         && route.settings.overflow != Overflow::Spill
         && route.route.ack_on != AckOn::Processed

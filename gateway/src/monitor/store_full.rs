@@ -107,7 +107,7 @@ fn may_share_session(route: &RouteConfig, other: &RouteConfig) -> bool {
         && (route.settings.spool.spills || other.settings.spool.spills);
     let has_same_source =
         from.instance == other_from.instance && route.source.address == other.source.address;
-    route.source.needs_prompt_acks && has_same_source && !is_separate
+    route.source.origin.flow.needs_prompt_acks() && has_same_source && !is_separate
 }
 
 pub(super) const fn remedy(limit: StoreLimit) -> &'static str {

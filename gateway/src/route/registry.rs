@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_core::Filter;
 use weida_engine::adapter::{
-    AnyEnd, AnySpec, FanOut, Process, QueueStorage, Retirement, RouteStats, Upstream,
+    Acks, AnyEnd, AnySpec, FanOut, Process, QueueStorage, Retirement, RouteStats, Upstream,
 };
 use weida_engine::{
     Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle, TaskScope,
@@ -294,7 +294,10 @@ impl RouteRegistry {
 fn delivery_time(route: &RouteConfig, next: &Config) -> Duration {
     let is_served = |from: &AnyEnd| next.components.iter().any(|spec| serves(spec, from));
     let loses_source = route.from.as_ref().is_some_and(|from| !is_served(from));
-    if loses_source && route.source.is_queue && !route.source.redelivers.is_yes() {
+    if loses_source
+        && route.source.origin.flow.is_queue()
+        && route.source.origin.acks != Acks::Redelivers
+    {
         // Only the source's socket has its queue, which must reach the spool before that closes.
         next.settings.drain_timeout / 4
     } else {

@@ -27,7 +27,7 @@ use weida_engine::{
 use weida_expr::{Changes, EvalProblem, Parts, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
-use crate::config::{RouteConfig, paths};
+use crate::config::{RouteConfig, graph};
 
 /// The loop detection, expressions, limits and header changes of one route.
 #[derive(Debug)]
@@ -83,7 +83,7 @@ impl RouteRules {
         let replaced = headers.set.keys().chain(headers.compute.keys());
         let pipeline = config.pipeline.as_deref();
         let reads_query = pipeline.is_some_and(|pipeline| pipeline.reads("query"));
-        let downstream = paths::downstream(config, all);
+        let downstream = graph::downstream(config, all);
         let later_readers = |variable: &'static str| {
             let pipelines = downstream.iter().filter_map(|route| route.pipeline.clone());
             pipelines.filter(move |pipeline| pipeline.reads(variable))

@@ -14,7 +14,8 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::{
     AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange,
-    GatewaySettings, GraphNode, Instance, InstanceCaps, SinkCaps, SourceCaps, Task,
+    GatewaySettings, GraphNode, Instance, InstanceCaps, Origin, SinkCaps, SinkTexts, SourceCaps,
+    Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::engine::Unroutable;
@@ -83,7 +84,10 @@ impl Adapter for TestBroker {
             .get_or_insert_with(|| cx.scope.route.to_owned());
         SourceCaps {
             filters: vec![source.topic.clone()],
-            dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
+            origin: Origin {
+                dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
+                ..Origin::DEFAULT
+            },
             node: GraphNode::Broker("a".into()),
             ..SourceCaps::new(&WEIDA)
         }
@@ -105,7 +109,7 @@ impl Adapter for TestBroker {
             } else {
                 SinkCaps::new(&WEIDA).unroutable
             },
-            initial_status: Some("not connected"),
+            texts: SinkTexts::until_connected("not connected"),
             forgets_unless: Some(&[RETAINED]),
             ..SinkCaps::new(&WEIDA)
         }

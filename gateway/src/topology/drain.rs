@@ -136,7 +136,7 @@ impl RouteGroups {
                 // Without a weida end, the source and the destination stop at the same time. That
                 // includes a route whose path leads to other routes. Routes of dead letters and
                 // replies stay open for the routes that feed them.
-                if (!config.is_to_peer() || config.sink.has_readers)
+                if (!config.is_to_peer() || config.sink.has_readers())
                     && !config.carries_dead_letters()
                     && config.replies_of().is_none()
                 {

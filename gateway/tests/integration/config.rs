@@ -5,6 +5,7 @@ mod advice;
 mod amqp;
 mod defaults;
 mod direct_routes;
+mod equivalence;
 mod expressions;
 mod flow;
 mod guarantees;

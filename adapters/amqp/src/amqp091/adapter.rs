@@ -10,8 +10,9 @@ use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::source_state::default_name;
 use weida_engine::adapter::{
-    ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    NativeDeadLetters, ProbeResult, ReadAhead, SinkCaps, SourceCaps, Subscriptions, Task,
+    ComponentError, ComponentSpec, EndContext, Exchange, Flow, GatewaySettings, Instance,
+    InstanceCaps, Place, ProbeResult, ReadAhead, Rejections, Replies, SinkCaps, SourceCaps, Spread,
+    Subscriptions, Task,
 };
 use weida_engine::config::{
     BrokerConfig, Count, Diagnostics, MIB, OneOrMany, SECOND, Time, format_size,
@@ -100,8 +101,7 @@ impl Adapter for Amqp091Broker {
         source.check(cx.section, out);
         let mut caps = broker::source_caps(&cx.instance().name);
         caps.read_ahead = ReadAhead::Messages(source.prefetch.get());
-        caps.namespace = Some(source.exchange.as_deref().unwrap_or_default().into());
-        caps.namespace_header = Some(crate::headers::EXCHANGE);
+        caps.place = exchange_place(source.exchange.as_deref().unwrap_or_default());
         caps.filters = binding_keys(source.bindings());
         // Templates cannot capture from a key with `#` in the middle.
         let has_inner_wildcard = |key: &String| key.trim_end_matches('#').contains('#');
@@ -119,18 +119,21 @@ impl Adapter for Amqp091Broker {
         if let Some(queue) = &source.declare {
             if queue.exclusive || queue.auto_delete {
                 caps.readers_compete = false;
-                caps.is_temporary = source.exchange.is_some();
+                if source.exchange.is_some() {
+                    caps.origin.flow = Flow::TemporaryQueue;
+                }
                 let detail = "the broker deletes the queue and its messages when the gateway \
                               disconnects";
-                caps.losses
+                caps.texts
+                    .losses
                     .push(LossDescription::new("temporary-queue", detail));
             }
             if queue.dead_letter_exchange.is_some() {
-                caps.native_dead_letters = NativeDeadLetters::Yes;
+                caps.rejections = Rejections::DeadLettered;
             }
         }
         if source.start.is_some() {
-            caps.native_dead_letters = NativeDeadLetters::No;
+            caps.rejections = Rejections::Reported;
         }
         caps
     }
@@ -142,7 +145,8 @@ impl Adapter for Amqp091Broker {
     ) -> SinkCaps {
         sink.check(cx.section, out);
         let exchange = sink.exchange_name();
-        let mut losses = Vec::new();
+        let mut caps = broker::sink_caps(&cx.instance().name, sink.is_durable());
+        let losses = &mut caps.texts.losses;
         if !sink.mandatory {
             let detail = "the broker discards a message that reaches no queue";
             losses.push(LossDescription::new("not-mandatory", detail));
@@ -150,12 +154,18 @@ impl Adapter for Amqp091Broker {
         if !sink.persistent {
             losses.push(broker::transient_loss());
         }
+        if sink.fixed_queue().is_some() {
+            caps.spread = Spread::Fixed;
+        }
+        if sink.reply == Some(ReplyMode::None) {
+            caps.replies = Replies::Never;
+        }
         SinkCaps {
             template: sink.queue.clone().or_else(|| sink.topic.clone()),
             template_key: sink.queue.as_ref().map_or("topic", |_| "queue"),
-            fixed_destination: sink.fixed_queue().is_some(),
+
             reserved: reserved_routing_keys(exchange),
-            ack_only: sink.reply == Some(ReplyMode::None),
+
             // A routing key without a binding may never get one, and retrying the message would
             // stall the source.
             unroutable: if exchange.is_empty() {
@@ -163,9 +173,8 @@ impl Adapter for Amqp091Broker {
             } else {
                 Unroutable::DeadLetter
             },
-            namespace: Some(exchange.into()),
-            losses,
-            ..broker::sink_caps(&cx.instance().name, sink.is_durable())
+            place: exchange_place(exchange),
+            ..caps
         }
     }
 
@@ -292,6 +301,13 @@ impl BrokerClient<Amqp091Broker> for AmqpClient {
 
     fn refresh_metrics(&self) {
         self.metrics.refresh(Instant::now());
+    }
+}
+
+fn exchange_place(name: &str) -> Place {
+    Place::Exchange {
+        name: name.into(),
+        header: crate::headers::EXCHANGE,
     }
 }
 

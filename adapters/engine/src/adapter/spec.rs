@@ -13,7 +13,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{Adapter, SinkCaps, SourceCaps};
+use super::{Acks, Adapter, SinkCaps, SourceCaps};
 use crate::access::acl::AclRule;
 use crate::config::{
     Bind, BrokerConfig, Config, Diagnostics, IdentitySettings, Limits, LinkSettings,
@@ -255,17 +255,6 @@ impl RouteSpec {
         }
     }
 
-    /// Returns whether this route's filters may match a topic that `writer` writes to.
-    #[must_use]
-    pub fn may_read(&self, writer: &Self) -> bool {
-        let reader = &self.route;
-        writer.route.destination_prefixes().iter().any(|prefix| {
-            let mut filters = reader.filters.iter();
-            reader.filters.is_empty()
-                || filters.any(|filter| reader.source_syntax.may_match_prefix(filter, prefix))
-        })
-    }
-
     /// Returns whether the route does nothing to prevent a loss.
     #[must_use]
     pub fn accepts_loss(&self) -> bool {
@@ -292,10 +281,10 @@ impl RouteSpec {
     #[must_use]
     pub fn source_route(&self) -> Route {
         let mut route = self.route.clone();
-        if !self.source.acks.is_yes() {
+        if !self.source.origin.acks.is_yes() {
             route.request_delivery = DeliveryClass::AtMostOnce;
         }
-        let redelivers = self.source.acks.is_yes() && self.source.redelivers.is_yes();
+        let redelivers = self.source.origin.acks == Acks::Redelivers;
         let keeps_messages = redelivers && !self.accepts_loss();
         // A route may keep what has arrived without an acknowledgement. That is not the source's task.
         route.plan = if keeps_messages {
@@ -317,7 +306,7 @@ impl RouteSpec {
     pub fn sink_route(&self) -> Route {
         let mut route = self.route.clone();
         if self.settings.spool.when == crate::engine::Spooling::Always {
-            route.ack_on = match self.sink.confirms {
+            route.ack_on = match self.sink.handover.confirms {
                 Level::Sent | Level::Receipt => AckOn::Receipt,
                 Level::Accepted => AckOn::Accepted,
                 Level::Stored | Level::Processed => AckOn::Stored,

@@ -323,6 +323,16 @@ impl Diagnostics {
         }
     }
 
+    /// Adds a warning with the position and the help of `error`.
+    pub fn warn_instead(&mut self, error: &Diagnostic, code: &'static str, message: String) {
+        self.insert(Diagnostic {
+            code,
+            severity: Severity::Warning,
+            message,
+            ..error.clone()
+        });
+    }
+
     /// Adds the diagnostics of `other`.
     pub fn extend(&mut self, other: Self) {
         let is_error = |entry: &&Diagnostic| entry.severity == Severity::Error;

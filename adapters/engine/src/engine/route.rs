@@ -14,6 +14,7 @@ use tracing::warn;
 
 pub use super::guarantee::DeliveryClass;
 use super::guarantee::{DeliveryPlan, Guarantee};
+use crate::dyn_eq::{DynEq, compare_by_value};
 use crate::message::envelope::Envelope;
 use crate::message::headers::Headers;
 use crate::message::names::{
@@ -78,7 +79,7 @@ pub struct Route {
 
 /// Computes the expressions in a route's name template for a message that entered the route before
 /// the template had them.
-pub trait NameEvaluator: Send + Sync + fmt::Debug {
+pub trait NameEvaluator: DynEq + Send + Sync + fmt::Debug {
     /// Returns the value of every expression, by its text. Values that the message has are kept.
     ///
     /// # Errors
@@ -86,18 +87,11 @@ pub trait NameEvaluator: Send + Sync + fmt::Debug {
     fn evaluate(&self, envelope: &Envelope) -> Result<Headers, NameRejected>;
 }
 
-/// All evaluators compare equal, because the route's template determines its evaluator.
-impl PartialEq for dyn NameEvaluator {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for dyn NameEvaluator {}
+compare_by_value!(NameEvaluator);
 
 /// Evaluates a route's `to.columns`. The sink calls it, so that a corrected expression also applies
 /// to the messages in the spool.
-pub trait ColumnEvaluator: Send + Sync + fmt::Debug {
+pub trait ColumnEvaluator: DynEq + Send + Sync + fmt::Debug {
     /// Returns the name and value of each column, except those whose result is an empty optional.
     ///
     /// # Errors
@@ -105,14 +99,7 @@ pub trait ColumnEvaluator: Send + Sync + fmt::Debug {
     fn columns(&self, envelope: &Envelope) -> Result<Vec<(&str, ColumnValue)>, NameRejected>;
 }
 
-/// All evaluators compare equal, because the sink's configuration determines its evaluator.
-impl PartialEq for dyn ColumnEvaluator {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for dyn ColumnEvaluator {}
+compare_by_value!(ColumnEvaluator);
 
 /// The result of an expression in `to.columns`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,7 +113,7 @@ pub enum ColumnValue {
 }
 
 /// Evaluates a route's `to.outcome` for the response to a request.
-pub trait ResponseEvaluator: Send + Sync + fmt::Debug {
+pub trait ResponseEvaluator: DynEq + Send + Sync + fmt::Debug {
     /// Returns one result for the whole request, or one for each of its `messages`.
     fn evaluate(&self, status: u16, body: &[u8], messages: usize) -> Vec<ResponseStatus>;
 }
@@ -140,14 +127,7 @@ pub struct ResponseStatus {
     pub error: String,
 }
 
-/// All evaluators compare equal, because the sink's capabilities determine its evaluator.
-impl PartialEq for dyn ResponseEvaluator {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for dyn ResponseEvaluator {}
+compare_by_value!(ResponseEvaluator);
 
 /// How MQTT topics map to the names of another protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -354,6 +334,16 @@ impl Route {
         };
         let no_filter = self.filters.is_empty().then_some("");
         filters.chain(no_filter).map(prefix).collect()
+    }
+
+    /// Returns whether this route's filters may match a topic that `writer` writes to.
+    #[must_use]
+    pub fn may_read(&self, writer: &Self) -> bool {
+        writer.destination_prefixes().iter().any(|prefix| {
+            let mut filters = self.filters.iter();
+            self.filters.is_empty()
+                || filters.any(|filter| self.source_syntax.may_match_prefix(filter, prefix))
+        })
     }
 
     /// Returns whether equal topics always get the same destination name, so that a sink may cache

@@ -12,8 +12,8 @@ use std::time::Duration;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, Deletions, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, PayloadEncoder, ProbeResult, SinkCaps, SourceCaps,
-    Support, Task,
+    GatewaySettings, Handover, Instance, InstanceCaps, PayloadEncoder, ProbeResult, Replies,
+    SinkCaps, SinkOrder, SinkTexts, SourceCaps, Spread, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty, Location, is_secret};
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
@@ -95,26 +95,34 @@ impl Adapter for HttpBroker {
             payload_encoder: influx.map(|encoder| Arc::new(encoder) as Arc<dyn PayloadEncoder>),
             preview: Some(Arc::new(preview)),
             outcome_expression: sink.outcome(broker),
-            fixed_destination: sink.path.as_ref().is_none_or(|path| !path.contains('{')),
+            spread: match &sink.path {
+                Some(path) if path.contains('{') => Spread::ByTopic,
+                Some(_) | None => Spread::Fixed,
+            },
             deletions: match sink.batch {
                 // A batch has no headers that could mark one.
                 Some(_) => Deletions::Filtered,
                 None => Deletions::EmptyMessage,
             },
-            keeps_order: sink.ordered,
-            refuses_in_order: true,
-            replies_to_messages: sink.batch.is_none(),
+            order: if sink.ordered {
+                SinkOrder::Strict
+            } else {
+                SinkOrder::Unordered
+            },
+            replies: match sink.batch {
+                Some(_) => Replies::ToRequests,
+                None => Replies::ToMessages,
+            },
             names_senders: match sink.batch {
                 Some(_) => Support::No("a batch has no headers of its messages"),
                 None => Support::Yes,
             },
-            confirms: Level::Accepted,
-            max_ack: (
+            handover: Handover::at(
                 Level::Accepted,
                 "a status code does not say what the server has done with a message",
             ),
             attempt_timeout: UNRESPONSIVE_AFTER,
-            initial_status: Some("the server was not reached yet"),
+            texts: SinkTexts::until_connected("the server was not reached yet"),
             ..SinkCaps::new(&PATHS)
         }
     }

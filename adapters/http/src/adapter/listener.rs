@@ -7,8 +7,8 @@ use weida_engine::access::acl::{AclPattern, Pattern as _, StoredPublish};
 use weida_engine::access::auth::{DEFAULT_MAX_SESSIONS, PrincipalKind};
 use weida_engine::adapter::{
     Adapter, Component, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps,
-    SourceCaps, Task,
+    GatewaySettings, HttpRequests, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan,
+    SinkCaps, SourceCaps, Task,
 };
 use weida_engine::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig};
 use weida_engine::{HeaderNames, report};
@@ -113,16 +113,17 @@ impl Adapter for HttpListener {
         check_methods(source, cx, out);
         check_kept_headers(source, cx, out);
         let mut methods = cx.instance().common.auth.iter();
-        SourceCaps {
-            filters: source.topic.to_vec(),
-            topics_are_paths: true,
-            outage_note: Some("requests get the status 503, and their senders have to repeat them"),
-            kept_credentials: Some(source.keep_headers.clone()),
-            signature_header: source.signature.as_ref().map(|it| it.header.clone()),
-            can_retain_undeliverable: false,
-            has_user_names: methods.any(|method| *method != AuthMethod::Anonymous),
-            ..SourceCaps::new(&TOPICS)
-        }
+        let mut caps = SourceCaps::new(&TOPICS);
+        caps.filters = source.topic.to_vec();
+        caps.origin.can_retain_undeliverable = false;
+        caps.origin.senders.has_user_names = methods.any(|method| *method != AuthMethod::Anonymous);
+        caps.origin.senders.http = Some(HttpRequests {
+            kept_credentials: source.keep_headers.clone(),
+            signature_header: (source.signature.as_ref()).map(|signature| signature.header.clone()),
+        });
+        caps.texts.outage_note =
+            Some("requests get the status 503, and their senders have to repeat them");
+        caps
     }
 
     fn sink_caps(_: &mut Empty, cx: &EndContext<'_, Self>, out: &mut Diagnostics) -> SinkCaps {

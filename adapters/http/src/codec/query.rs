@@ -26,7 +26,7 @@ pub(crate) enum InvalidQuery {
 }
 
 /// A query without its `?`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Query {
     /// Each placeholder, and the fixed text before it.
     placeholders: Vec<(String, Template)>,
@@ -102,7 +102,7 @@ impl Query {
 }
 
 /// A query as `tap` and `routes test` show it.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct MaskedQuery {
     sent: Query,
     shown: Query,

@@ -125,7 +125,7 @@ pub(super) fn message(topic: &str, payload: &str) -> Envelope {
 }
 
 /// Takes the place of `to.outcome`. Each line of a response has a status code and an error.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 struct StatusPerLine;
 
 impl ResponseEvaluator for StatusPerLine {

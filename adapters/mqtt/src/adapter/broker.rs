@@ -5,9 +5,9 @@ use std::sync::Arc;
 use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
-    ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
-    GraphNode, Incident, IncidentKind, Instance, InstanceCaps, PreparedReload, ProbeResult,
-    ReadAhead, Reload, ReloadPlan, RouteSpec, SinkCaps, SourceCaps, Support, Task,
+    Acks, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, Flow,
+    GatewaySettings, GraphNode, Incident, IncidentKind, Instance, InstanceCaps, PreparedReload,
+    ProbeResult, ReadAhead, Reload, ReloadPlan, RouteSpec, SinkCaps, SourceCaps, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
 use weida_engine::{Adapter, Component, ComponentContext, DeliveryClass, RouteId, report};
@@ -132,19 +132,19 @@ impl Adapter for MqttBroker {
             check_shared(group, &filters, cx.section, out);
         }
         let mut caps = SourceCaps {
-            // Evict dead letters instead of pausing the route. The routes share a connection, so a
-            // pause would make the broker discard messages for all of them.
-            dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
             node: GraphNode::Broker(cx.instance().name.to_string()),
-            initial_status: Some(NOT_CONNECTED),
             read_ahead: ReadAhead::BytesWithinShare,
-            reads_whole: Some("MQTT message"),
-            pauses_briefly: true,
             ..super::source_caps(filters, source.qos.as_u8())
         };
-        if cx.instance().options.mqtt.clean_start {
+        caps.origin.flow = Flow::Discards;
+        // Evict dead letters instead of pausing the route. The routes share a connection, so a
+        // pause would make the broker discard messages for all of them.
+        caps.origin.dead_letter_overflow = DeadLetterOverflow::EvictLargestTopic;
+        caps.texts.initial_status = Some(NOT_CONNECTED);
+        caps.texts.reads_whole = Some("MQTT message");
+        if cx.instance().options.mqtt.clean_start && caps.origin.acks.is_yes() {
             let reason = "with `clean_start`, the broker discards queued messages at every connect";
-            caps.redelivers = Support::No(reason);
+            caps.origin.acks = Acks::Once(reason);
         }
         caps
     }
@@ -157,9 +157,9 @@ impl Adapter for MqttBroker {
         check_requests(cx, out);
         let mut caps = super::sink_caps(sink);
         caps.node = GraphNode::Broker(cx.instance().name.to_string());
-        caps.initial_status = Some(NOT_CONNECTED);
-        if caps.reliable.is_yes() {
-            caps.max_ack.1 = "an MQTT broker only acknowledges the packet";
+        caps.texts.initial_status = Some(NOT_CONNECTED);
+        if caps.handover.reliable.is_yes() {
+            caps.handover.max_ack.1 = "an MQTT broker only acknowledges the packet";
         }
         let mqtt = &cx.instance().options.mqtt;
         if mqtt.version.name_before_5().is_some() {
@@ -374,7 +374,7 @@ fn needs_sink_session(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> b
 /// Returns whether `reader` may receive messages of the broker's sinks.
 fn reads_sinks(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
     let mut writers = spec.sinks.iter();
-    writers.any(|writer| reader.may_read(&writer.spec))
+    writers.any(|writer| reader.route.may_read(&writer.spec.route))
 }
 
 /// Returns whether `reader` may have to forward what `writer` publishes to the same broker. It does
@@ -382,8 +382,10 @@ fn reads_sinks(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
 fn is_pipeline(writer: &RouteSpec, reader: &RouteSpec) -> bool {
     let is_reverse = reader.sink.node.is_same_node(&writer.source.node)
         && reader.sink.node != reader.source.node
-        && writer.may_read(reader);
-    !is_reverse && !reader.reverses.contains(&writer.route.id) && reader.may_read(writer)
+        && writer.route.may_read(&reader.route);
+    !is_reverse
+        && !reader.reverses.contains(&writer.route.id)
+        && reader.route.may_read(&writer.route)
 }
 
 /// Returns the filters that no other contains. A broker may send a copy for each subscription.

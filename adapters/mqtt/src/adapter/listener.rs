@@ -10,8 +10,8 @@ use weida_engine::access::acl::StoredPublish;
 use weida_engine::access::auth::{DEFAULT_MAX_SESSIONS, PrincipalKind};
 use weida_engine::adapter::{
     ClientSession, ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, GraphNode,
-    Incident, IncidentKind, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps,
-    SourceCaps, Task, WatchedCounter,
+    Incident, IncidentKind, Instance, InstanceCaps, PreparedReload, Receiver, Reload, ReloadPlan,
+    SinkCaps, SourceCaps, Task, WatchedCounter,
 };
 use weida_engine::config::{Diagnostics, KIB, ListenerConfig};
 use weida_engine::{Adapter, BoxFuture, Component, ComponentContext, Level};
@@ -125,11 +125,10 @@ impl Adapter for MqttListener {
         let filters = filter::check_all(&source.topic, cx.section, share_help, out);
         validate::filter_limits(source, cx, out);
         let has_login = |method| !matches!(method, &AuthMethod::Anonymous | &AuthMethod::UnixPeer);
-        SourceCaps {
-            has_user_names: cx.instance().common.auth.iter().any(has_login),
-            node: graph_node(cx.instance()),
-            ..super::source_caps(filters, source.qos.as_u8())
-        }
+        let mut caps = super::source_caps(filters, source.qos.as_u8());
+        caps.node = graph_node(cx.instance());
+        caps.origin.senders.has_user_names = cx.instance().common.auth.iter().any(has_login);
+        caps
     }
 
     fn sink_caps(
@@ -140,10 +139,10 @@ impl Adapter for MqttListener {
         validate::sink_features(sink, cx, out);
         let mut caps = super::sink_caps(sink);
         caps.node = graph_node(cx.instance());
-        if caps.reliable.is_yes() {
+        if caps.handover.reliable.is_yes() {
             // The queues of persistent sessions are in the store.
-            caps.acks_from_store = true;
-            caps.max_ack = (Level::Stored, "an MQTT client only acknowledges the packet");
+            caps.handover.receiver = Receiver::Store;
+            caps.handover.max_ack = (Level::Stored, "an MQTT client only acknowledges the packet");
         }
         caps
     }

@@ -247,7 +247,7 @@ fn parse_object(text: &str) -> Option<Vec<(&RawValue, &RawValue)>> {
 }
 
 /// Shows the row of a message as a JSON object, as far as it is known without the table.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct RowPreview {
     pub(crate) key: Vec<String>,
 }

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::{EndpointAddr, Pusher, Requester, Subscriber};
 use weida_core::DEFAULT_PORT;
-use weida_engine::adapter::{HubInfo, RouteStats};
+use weida_engine::adapter::{HubInfo, Receiver, RouteStats};
 use weida_engine::{BoxFuture, RouteId, RouteTable, SinkHandle};
 
 use super::linked::sink::LinkSink;
@@ -358,7 +358,8 @@ impl Subscription {
             .map(|subscribed| Arc::clone(subscribed.route.stats()));
         self.stats.store(Arc::new(stats.collect()));
         self.demand.set_routes(self.routes.iter().map(|subscribed| {
-            let reports_interest = subscribed.route.spec().sink.reports_interest;
+            let receiver = subscribed.route.spec().sink.handover.receiver;
+            let reports_interest = receiver == Receiver::KnownSubscribers;
             (
                 subscribed.route.id().clone(),
                 subscribed.filters.clone(),

@@ -214,7 +214,7 @@ impl PublishSink {
         let mut outcomes = Vec::new();
         // The route's buffer absorbs a burst. That adds no delay if the source never waits, and if
         // no subscriber could take a message anyway.
-        let absorbs_bursts = !self.route.spec().source.backpressure;
+        let absorbs_bursts = !self.route.spec().source.origin.has_backpressure();
         let mut is_stalled = false;
         let publish_all = async {
             while let Some(taken) = self.sink.recv_many(&mut batch, BATCH).await {

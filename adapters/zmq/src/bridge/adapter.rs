@@ -15,7 +15,7 @@ use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, ProbeResult, Role, SinkCaps, SourceCaps, Task,
+    GatewaySettings, Instance, InstanceCaps, ProbeResult, Role, SinkCaps, SourceCaps, Spread, Task,
     WatchedCounter,
 };
 use weida_engine::config::{AuthMethod, BrokerConfig, Diagnostics, ListenerConfig, Secret};
@@ -398,10 +398,11 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
         // a subscriber of its topic, or for the peer's report of the previous message.
         keeps_total_order: *end.spec.sink.syntax == WEIDA
             && (end.spec.settings.on_unroutable != Unroutable::Retry
-                || end.spec.sink.fixed_destination && end.spec.settings.ordering == Ordering::None),
+                || end.spec.sink.spread == Spread::Fixed
+                    && end.spec.settings.ordering == Ordering::None),
         marks_feed: *end.spec.sink.syntax == WEIDA
-            && end.spec.sink.fixed_destination
-            && !end.spec.source.backpressure,
+            && end.spec.sink.spread == Spread::Fixed
+            && !end.spec.source.origin.has_backpressure(),
         on_error: end.config.on_error,
         max_pending_per_peer: end.config.max_pending_per_peer.get(),
         max_pending: end.spec.max_pending_replies,
@@ -411,7 +412,7 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
         frames: end.config.layout.clone(),
         topic_encoding: end.config.topic_encoding,
         topic_separator: end.config.topic_separator,
-        blocks_when_full: end.spec.source.is_queue && !end.spec.accepts_loss(),
+        blocks_when_full: end.spec.source.origin.flow.is_queue() && !end.spec.accepts_loss(),
         feeds_wait: end.spec.checks_subscribers(),
         max_pending: end.spec.max_pending_replies,
     });

@@ -303,7 +303,7 @@ fn find_target(
     let routes = state.routes();
     let mut writers = routes
         .iter()
-        .filter(|route| route.config().sink.has_readers);
+        .filter(|route| route.config().sink.has_readers());
     let writer = writers.find(|route| {
         route.config().sink.address.as_deref() == Some(to) || route.name().as_str() == to
     });

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use weida_engine::adapter::{OwnPath, RouteSpec};
+use weida_engine::adapter::{Flow, OwnPath, RouteSpec, SinkOrder};
 use weida_engine::engine::{Ordering, Overflow, Spooling};
 use weida_engine::{AckOn, DeliveryClass};
 
-use crate::config::{Config, REPLY_SUFFIX, RouteConfig, StoreEngine, StoreSettings, paths};
+use crate::config::{Config, REPLY_SUFFIX, RouteConfig, StoreEngine, StoreSettings};
 use crate::monitor::approximate_size;
 use crate::storage::log::spool_capacity;
 
@@ -35,8 +35,8 @@ fn through_path(reader: &RouteConfig, all: &[RouteConfig]) -> Vec<String> {
         return Vec::new();
     };
     let mut sources = BTreeMap::<String, BTreeSet<String>>::new();
-    for (entry, limit) in paths::outer_guarantees(reader, all) {
-        let delivery = match (limit, entry.source.acks.reason()) {
+    for (entry, limit) in reader.outer_guarantees(all) {
+        let delivery = match (limit, entry.source.origin.acks.reason()) {
             (Some(reason), _) => format!("at-most-once ({reason})"),
             (None, Some(reason)) => format!("at-least-once after a message has arrived ({reason})"),
             (None, None) => "at-least-once".to_owned(),
@@ -61,13 +61,13 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
     if spec.route.is_request {
         return "requests fail after their timeout".to_owned();
     }
-    if spec.sink.fan_out {
+    if spec.sink.handover.is_fan_out() {
         return "a subscriber that is away misses messages".to_owned();
     }
     if settings.tick_period.is_some() {
         return "each tick is retried until the next one is due, and then expires".to_owned();
     }
-    if spec.sink.has_readers {
+    if spec.sink.has_readers() {
         return "messages wait in each route that reads the path; an offline peer misses them"
             .to_owned();
     }
@@ -82,7 +82,7 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
         format!("messages wait in the spool {place} (up to {size} for all routes)")
     };
     let may_spool = settings.spool.takes_late();
-    if let Some(note) = spec.source.outage_note
+    if let Some(note) = spec.source.texts.outage_note
         && !may_spool
         && spec.route.delivery() == DeliveryClass::AtLeastOnce
     {
@@ -97,12 +97,14 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
         Overflow::Block if settings.spool.takes_late() => {
             return format!("{}, and those at QoS 0 in memory (up to {buffer})", spool());
         }
-        Overflow::Block if spec.spools_for_other_readers && spec.source.acks.is_yes() => {
+        Overflow::Block if spec.spools_for_other_readers && spec.source.origin.acks.is_yes() => {
             return "messages wait at the source, or in the spool if they would hold up another \
                     reader of the path"
                 .to_owned();
         }
-        Overflow::Block if is_reader && spec.source.acks.is_yes() && !spec.accepts_loss() => {
+        Overflow::Block
+            if is_reader && spec.source.origin.acks.is_yes() && !spec.accepts_loss() =>
+        {
             "then the path's writers and its other readers wait too"
         }
         Overflow::Block if is_reader => "further ones are dropped",
@@ -144,7 +146,7 @@ fn guarantee(config: &RouteConfig, may_reach_peers: bool) -> String {
             "at-most-once ({})",
             config.delivery_limit.unwrap_or("as configured")
         ),
-        DeliveryClass::AtLeastOnce => match spec.source.acks.reason() {
+        DeliveryClass::AtLeastOnce => match spec.source.origin.acks.reason() {
             Some(reason) => format!("at-least-once after a message has arrived ({reason})"),
             None if is_spooled_when_late(spec) && !spec.route.is_request => format!(
                 "at-least-once (the source is acknowledged after {}, or after it is spooled)",
@@ -156,10 +158,10 @@ fn guarantee(config: &RouteConfig, may_reach_peers: bool) -> String {
             ),
         },
     };
-    // `is_temporary` is false for a temporary queue without a binding, but the broker deletes that
-    // queue too. So also check the source's declared losses.
-    let mut losses = spec.source.losses.iter();
-    let caveat = if spec.source.is_temporary || losses.any(|loss| loss.name == "temporary-queue") {
+    // A temporary queue without a binding is a `Flow::Queue`, but the broker deletes it too.
+    let mut losses = spec.source.texts.losses.iter();
+    let is_temporary = spec.source.origin.flow == Flow::TemporaryQueue;
+    let caveat = if is_temporary || losses.any(|loss| loss.name == "temporary-queue") {
         ", but messages published while the gateway is disconnected are missed"
     } else {
         ""
@@ -168,7 +170,7 @@ fn guarantee(config: &RouteConfig, may_reach_peers: bool) -> String {
     let shown = losses.find(|loss| ["replies-only", "unrouted"].contains(&loss.name));
     let note = shown.map_or_else(String::new, |loss| format!("; {}", loss.detail));
     let is_subscribed = spec.source_route().delivery() == DeliveryClass::AtLeastOnce;
-    let subscription = match spec.source.subscription_note {
+    let subscription = match spec.source.texts.subscription_note {
         Some(note) if is_subscribed && !spec.route.is_request => format!("; {note}"),
         _ => String::new(),
     };
@@ -180,7 +182,7 @@ fn guarantee(config: &RouteConfig, may_reach_peers: bool) -> String {
 }
 
 fn is_spooled_when_late(spec: &RouteSpec) -> bool {
-    !spec.sink.has_readers && spec.settings.spool.when == Spooling::WhenLate
+    !spec.sink.has_readers() && spec.settings.spool.when == Spooling::WhenLate
 }
 
 fn ack_event(spec: &RouteSpec) -> &'static str {
@@ -188,7 +190,7 @@ fn ack_event(spec: &RouteSpec) -> &'static str {
         _ if spec.settings.spool.when == Spooling::Always => {
             "the message is in the gateway's spool"
         }
-        _ if spec.sink.has_readers => "each reader has delivered or spooled the message",
+        _ if spec.sink.has_readers() => "each reader has delivered or spooled the message",
         AckOn::Sent => "the message is sent",
         AckOn::Receipt => "the destination confirms the message",
         AckOn::Accepted => "the destination accepts the message",
@@ -202,13 +204,18 @@ fn ordering(config: &RouteConfig, may_reach_peers: bool) -> String {
     let spec = &config.spec;
     let scope = match spec.settings.ordering {
         _ if spec.route.is_request => return "requests are not ordered".to_owned(),
-        Ordering::None if !spec.sink.keeps_order => return "not ordered".to_owned(),
+        Ordering::None if spec.sink.order == SinkOrder::Unordered => {
+            return "not ordered".to_owned();
+        }
         Ordering::Total => "ordered across all topics".to_owned(),
         _ if config.ordering_key.is_some() => "ordered per key".to_owned(),
-        Ordering::None | Ordering::PerKey => format!("ordered per {}", spec.source.ordering_unit),
+        Ordering::None | Ordering::PerKey => {
+            format!("ordered per {}", spec.source.origin.ordering_unit)
+        }
     };
     match spec
         .source
+        .origin
         .out_of_order_reason
         .or_else(|| sink_ordering_exception(config, may_reach_peers))
     {
@@ -222,11 +229,11 @@ fn sink_ordering_exception(config: &RouteConfig, may_reach_peers: bool) -> Optio
     let spec = &config.spec;
     // Each weida message is a stream of its own, and streams can overtake each other. This runtime's
     // receivers restore the order, and so does every consumer of a queue.
-    if !may_reach_peers || spec.sink.acks_from_store {
+    if !may_reach_peers || spec.sink.handover.is_to_store() {
         return None;
     }
-    let awaits_peer_report =
-        spec.sink.peer_reports && !matches!(spec.sink_route().ack_on, AckOn::Sent | AckOn::Receipt);
+    let awaits_peer_report = spec.sink.handover.is_to_peer()
+        && !matches!(spec.sink_route().ack_on, AckOn::Sent | AckOn::Receipt);
     match (awaits_peer_report, spec.settings.ordering) {
         (false, _) => Some("at a receiver built on the published `weida` crate"),
         (true, Ordering::None) => Some(

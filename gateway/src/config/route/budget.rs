@@ -5,13 +5,13 @@
 //! are lowered to a common limit. No pool borrows from another, so a stalled route cannot take the
 //! memory of the others.
 
-use std::sync::Arc;
-
 use weida_engine::adapter::ReadAhead;
 use weida_engine::config::MIB;
 use weida_engine::engine::RouteSettings;
 
-use super::{RouteConfig, RouteOptions};
+use super::RouteConfig;
+use super::graph::Edge;
+use super::resolve::Resolved;
 
 /// The memory of an idle gateway.
 const IDLE_BYTES: u64 = 16 * MIB;
@@ -47,8 +47,9 @@ struct Pools {
 
 impl Pools {
     /// Returns the pools of `route`, each lowered to `limit` bytes.
-    fn new(route: &RouteConfig, options: &RouteOptions, limit: usize) -> Self {
-        let buffer = if options.buffer.bytes.is_some() {
+    fn new(route: &Resolved, limit: usize) -> Self {
+        let source = &route.draft.source;
+        let buffer = if route.draft.options.buffer.bytes.is_some() {
             route.settings.buffer_bytes
         } else {
             route.settings.buffer_bytes.min(limit)
@@ -57,15 +58,16 @@ impl Pools {
         let oversized = RouteSettings::MAX_READ_BYTES;
         // A low size limit does not make the broker's messages small.
         let messages = |count: usize| count.saturating_mul(message).max(oversized);
-        let (window, largest_read) = match route.source.read_ahead {
-            ReadAhead::Bytes => (route.source.buffer.1, 0),
+        let (window, largest_read) = match source.read_ahead {
+            ReadAhead::Bytes => (source.origin.buffer.1, 0),
             ReadAhead::BytesWithinShare => {
-                let letter =
-                    usize::try_from(route.dead_letter_bounds.max_bytes / DEAD_LETTER_DIVISOR);
+                let letter = usize::try_from(
+                    route.draft.dead_letter_bounds().max_bytes / DEAD_LETTER_DIVISOR,
+                );
                 let letter = letter.unwrap_or(usize::MAX);
-                (route.source.buffer.1, oversized.min(letter))
+                (source.origin.buffer.1, oversized.min(letter))
             }
-            ReadAhead::BytesOfAnySize => (route.source.buffer.1, oversized),
+            ReadAhead::BytesOfAnySize => (source.origin.buffer.1, oversized),
             ReadAhead::Messages(count) => (messages(count), oversized),
             ReadAhead::MaxInFlight => (messages(route.settings.max_in_flight), oversized),
         };
@@ -76,80 +78,86 @@ impl Pools {
         }
     }
 
-    /// Returns the size of each pool of `route` besides the window.
-    fn route_sizes(self, route: &RouteConfig) -> Vec<usize> {
-        let mut sizes = vec![self.buffer, route.settings.spool.write_bytes(self.buffer)];
-        let report = route.settings.report;
+    /// Returns the size of each pool of a route besides the window.
+    fn route_sizes(self, settings: &RouteSettings) -> Vec<usize> {
+        let mut sizes = vec![self.buffer, settings.spool.write_bytes(self.buffer)];
+        let report = settings.report;
         if report.is_some_and(|report| !report.interval.is_zero()) {
             sizes.push(self.buffer);
         }
         sizes
     }
 
-    /// Returns the size of each pool that `route` uses.
-    fn sizes(self, route: &RouteConfig) -> Vec<usize> {
-        let mut sizes = self.route_sizes(route);
+    /// Returns the size of each pool that a route uses.
+    fn sizes(self, settings: &RouteSettings) -> Vec<usize> {
+        let mut sizes = self.route_sizes(settings);
         sizes.push(self.window.max(self.largest_read));
         sizes
     }
 }
 
-/// Lowers the pools of `routes` to what a process with this `memory_high` can hold.
-pub(super) fn apply(
-    routes: &mut [RouteConfig],
-    options: &[RouteOptions],
-    memory_high: Option<u64>,
-) {
-    let budget = memory_high.map_or(u64::MAX, |high| {
-        MIN_BUDGET.max(high.saturating_sub(IDLE_BYTES) / BUDGET_DIVISOR)
-    });
-    let total = |limit: usize| {
-        let sizes = routes
-            .iter()
-            .zip(options)
-            .flat_map(|(route, options)| Pools::new(route, options, limit).sizes(route));
-        // A pool that cannot be lowered must not starve the others. `check` warns of it.
-        sizes
-            .map(|size| size.min(limit) as u64)
-            .fold(0, u64::saturating_add)
-    };
-    // With a power of two, most reloads leave the limit, and so the other routes, unchanged.
-    let mut limit = UNLIMITED;
-    while limit > MIN_POOL_BYTES && total(limit) > budget {
-        limit /= 2;
+/// The limits with which the pools of all routes fit into the memory.
+pub(super) struct Budget {
+    pool_bytes: usize,
+    unpaced_read_bytes: usize,
+    waiting_keys: usize,
+}
+
+impl Budget {
+    /// Divides what a process with this `memory_high` can hold among `routes`.
+    pub(super) fn new(routes: &[Resolved], memory_high: Option<u64>) -> Self {
+        let budget = memory_high.map_or(u64::MAX, |high| {
+            MIN_BUDGET.max(high.saturating_sub(IDLE_BYTES) / BUDGET_DIVISOR)
+        });
+        let total = |limit: usize| {
+            let sizes = routes
+                .iter()
+                .flat_map(|route| Pools::new(route, limit).sizes(&route.settings));
+            // A pool that cannot be lowered must not starve the others. `check` warns of it.
+            sizes
+                .map(|size| size.min(limit) as u64)
+                .fold(0, u64::saturating_add)
+        };
+        // With a power of two, most reloads leave the limit, and so the other routes, unchanged.
+        let mut limit = UNLIMITED;
+        while limit > MIN_POOL_BYTES && total(limit) > budget {
+            limit /= 2;
+        }
+        let unpaced_read = usize::try_from(budget / UNPACED_READ_DIVISOR).unwrap_or(usize::MAX);
+        let waiting_keys = usize::try_from(budget / WAITING_KEYS_DIVISOR / WAITING_KEY_BYTES);
+        let waiting_keys = waiting_keys.unwrap_or(usize::MAX);
+        Self {
+            pool_bytes: limit,
+            unpaced_read_bytes: unpaced_read.min(MAX_UNPACED_READ_BYTES),
+            waiting_keys: waiting_keys.clamp(MIN_WAITING_KEYS, RouteSettings::MAX_WAITING_KEYS),
+        }
     }
-    let unpaced_read = usize::try_from(budget / UNPACED_READ_DIVISOR).unwrap_or(usize::MAX);
-    let unpaced_read = unpaced_read.min(MAX_UNPACED_READ_BYTES);
-    let waiting_keys = usize::try_from(budget / WAITING_KEYS_DIVISOR / WAITING_KEY_BYTES);
-    let waiting_keys = waiting_keys.unwrap_or(usize::MAX);
-    let waiting_keys = waiting_keys.clamp(MIN_WAITING_KEYS, RouteSettings::MAX_WAITING_KEYS);
-    for (route, options) in routes.iter_mut().zip(options) {
-        let mut pools = Pools::new(route, options, limit);
-        if route.source.read_ahead == ReadAhead::BytesWithinShare {
-            let largest = pools.largest_read.min(unpaced_read);
+
+    /// Returns the settings of `route`, which is one of `all`, within its share.
+    pub(super) fn settings(&self, route: &Resolved, all: &[Resolved]) -> RouteSettings {
+        let mut pools = Pools::new(route, self.pool_bytes);
+        if route.draft.source.read_ahead == ReadAhead::BytesWithinShare {
+            let largest = pools.largest_read.min(self.unpaced_read_bytes);
             pools.largest_read = largest.max(route.route.max_message_bytes);
         }
-        let settings = &mut Arc::make_mut(&mut route.spec).settings;
-        settings.buffer_bytes = pools.buffer;
-        settings.window_bytes = pools.window;
-        settings.max_read_bytes = pools.largest_read;
-        settings.max_waiting_keys = waiting_keys;
-    }
-    // Each open call can bring a reply, which waits in the window of the route that carries it.
-    for index in 0..routes.len() {
-        let Some(caller) = routes[index].replies_of().cloned() else {
-            continue;
-        };
-        let most = routes[index].settings.window_messages();
-        if let Some(caller) = routes.iter_mut().find(|route| route.route.id == caller) {
-            let settings = &mut Arc::make_mut(&mut caller.spec).settings;
-            settings.max_in_flight = settings.max_in_flight.min(most);
+        // Each open call can bring a reply, which waits in the window of the route that carries it.
+        let carriers = all
+            .iter()
+            .filter(|other| Edge::between(route, *other) == Some(Edge::Replies));
+        let windows = carriers.map(|carrier| self.settings(carrier, &[]).window_messages());
+        RouteSettings {
+            buffer_bytes: pools.buffer,
+            window_bytes: pools.window,
+            max_read_bytes: pools.largest_read,
+            max_waiting_keys: self.waiting_keys,
+            max_in_flight: windows.fold(route.settings.max_in_flight, usize::min),
+            ..route.settings.clone()
         }
     }
 }
 
 /// Returns the most payload bytes that `routes` hold in memory, except for what their sources
-/// [read whole](weida_engine::adapter::SourceCaps::reads_whole).
+/// [read whole](weida_engine::adapter::SourceTexts::reads_whole).
 pub(in crate::config) fn max_bytes(routes: &[RouteConfig]) -> u64 {
     routes.iter().map(own_bytes).fold(0, u64::saturating_add)
 }
@@ -165,7 +173,7 @@ fn own_bytes(route: &RouteConfig) -> u64 {
     let message = route.route.max_message_bytes as u64;
     let read_ahead = (pools.window as u64).saturating_add(pools.largest_read as u64);
     pools
-        .route_sizes(route)
+        .route_sizes(&route.settings)
         .into_iter()
         .map(|size| (size as u64).saturating_add(message))
         .fold(read_ahead, u64::saturating_add)

@@ -1,23 +1,22 @@
 //! Reads `reply.to`, which sends the replies of a route's destination on over a second route.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use weida_engine::adapter::{
-    AnyEnd, DeadLetterOverflow, EndScope, Exchange, SinkCaps, SourceCaps, Support,
+    AnyEnd, DeadLetterOverflow, EndScope, Exchange, Handover, Replies, RouteSpec, SinkCaps,
 };
 use weida_engine::config::{Diagnostics, Section};
 use weida_engine::engine::{End, Unroutable};
-use weida_engine::{AckOn, DeliveryClass, Level, RouteId, report};
+use weida_engine::{AckOn, DeliveryClass, Level, Route, report};
 
-use super::derive::RouteLoader;
 use super::guarantee::RouteDraft;
-use super::{OwnSource, REPLY_SUFFIX, RouteConfig, RouteOptions, ends};
+use super::read::{RouteReader, takes_requests};
+use super::{OwnSource, REPLY_SUFFIX, RouteOptions, ends};
 
 /// The default of `attempt_timeout` for a destination that takes each message as a request.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl RouteLoader<'_> {
+impl RouteReader<'_> {
     /// Describes the destination of a `route` with `reply.to`, and returns whether it needs requests.
     pub(super) fn replying_sink(
         &self,
@@ -28,17 +27,12 @@ impl RouteLoader<'_> {
     ) -> Option<(SinkCaps, bool)> {
         let instances = self.scope.instances;
         let one_way = (to.clone()).sink_caps(instances, scope, &mut Diagnostics::default());
-        if one_way.replies_to_messages {
+        if one_way.replies == Replies::ToMessages {
             return Some((to.sink_caps(instances, scope, out), false));
         }
-        let exchange = to.exchange(instances, scope);
-        let takes_requests = !matches!(
-            exchange,
-            Exchange::OneWay | Exchange::Duplex { requests: false }
-        );
-        scope.is_request = takes_requests;
-        let sink = to.sink_caps(instances, scope, out);
-        if !takes_requests || sink.ack_only {
+        scope.is_request = takes_requests(to.exchange(instances, scope));
+        let mut sink = to.sink_caps(instances, scope, out);
+        if !scope.is_request || sink.replies == Replies::Never {
             let (message, help) = if to.section.has("batch") {
                 (
                     "a batch has one reply for all its messages",
@@ -55,59 +49,29 @@ impl RouteLoader<'_> {
             return None;
         }
         // A reply confirms its request, whatever the protocol does for a one-way message.
-        let sink = SinkCaps {
-            reliable: Support::Yes,
-            spool: Support::Yes,
-            confirms: Level::Accepted,
-            max_ack: (
-                Level::Accepted,
-                "the route acknowledges a message when its reply is safe",
-            ),
-            peer_reports: false,
-            fan_out: false,
-            completes_immediately: false,
-            attempt_timeout: REPLY_TIMEOUT,
-            losses: Vec::new(),
-            unroutable: Unroutable::Retry,
-            ..sink
-        };
+        let reason = "the route acknowledges a message when its reply is safe";
+        sink.handover = Handover::at(Level::Accepted, reason);
+        sink.attempt_timeout = REPLY_TIMEOUT;
+        sink.unroutable = Unroutable::Retry;
+        sink.texts.losses.clear();
         Some((sink, true))
     }
 
-    /// Returns the route that carries the replies of the route `name`, if it has `reply.to`.
+    /// Returns the route that carries the replies of `origin`, if that has `reply.to`.
     pub(super) fn reply_draft(
         &mut self,
-        name: &str,
         origin: &RouteDraft,
         out: &mut Diagnostics,
-    ) -> Option<(String, RouteDraft)> {
+    ) -> Option<RouteDraft> {
         let options = &origin.options;
         options.reply.to.as_ref()?;
-        let origin_id = RouteId::new(options.id.as_deref().unwrap_or(name));
-        let id = format!("{origin_id}{REPLY_SUFFIX}");
-        let name = format!("{name}{REPLY_SUFFIX}");
         let section = origin.section.section("reply");
-        if !self.names.insert(name.clone()) {
-            report!(out, error "E010" at section.key("to"),
-                "the route for these replies is named `{name}`, like another route";
-                help: "rename the route `{name}`");
-            return None;
-        }
-        // A reply has the topic and the sender of its request.
-        let source = SourceCaps {
-            filters: origin.source.filters.clone(),
-            topics_are_paths: origin.source.topics_are_paths,
-            has_user_names: origin.source.has_user_names,
-            has_peer_names: origin.source.has_peer_names,
-            is_queue: origin.source.is_queue,
-            is_temporary: origin.source.is_temporary,
-            needs_prompt_acks: true,
-            can_retain_undeliverable: false,
-            dead_letter_overflow: DeadLetterOverflow::Block,
-            ..SourceCaps::new(origin.source.syntax)
-        };
+        let (name, id) = self.name_carrier(origin, REPLY_SUFFIX, "replies", &section, out)?;
+        let mut source = origin.source.same_topics();
+        source.origin.can_retain_undeliverable = false;
+        source.origin.dead_letter_overflow = DeadLetterOverflow::Block;
         let mut to = ends::read(self.scope, &section, "to", End::Sink, out)?;
-        let mut scope = self.end_scope(&id);
+        let mut scope = self.scope.of_end(id.as_str());
         scope.source = Some(&source);
         if to.exchange(self.scope.instances, scope) == Exchange::Request {
             report!(out, error "E048" at section.key("to"),
@@ -116,10 +80,11 @@ impl RouteLoader<'_> {
             return None;
         }
         let sink = to.sink_caps(self.scope.instances, scope, out);
-        let draft = RouteDraft {
+        Some(RouteDraft {
+            name,
+            id,
             section,
             options: RouteOptions {
-                id: Some(id),
                 enabled: options.enabled,
                 max_message_bytes: options.max_message_bytes,
                 ordering: options.ordering,
@@ -129,27 +94,30 @@ impl RouteLoader<'_> {
                 ..RouteOptions::default()
             },
             is_request: false,
+            is_return: false,
             from: None,
-            own_source: Some(OwnSource::Replies(origin_id)),
+            own_source: Some(OwnSource::Replies(origin.id.clone())),
             sends_requests: false,
             source,
             to,
             sink,
-        };
-        Some((name, draft))
+        })
     }
 }
 
-/// Derives the `request_spec` of a route that has one from its final plan.
-pub(super) fn complete_request_spec(config: &mut RouteConfig) {
-    if let Some(spec) = &mut config.request_spec {
-        spec.clone_from(&config.spec);
-        let route = &mut Arc::make_mut(spec).route;
-        route.is_request = true;
-        route.ack_on = AckOn::Reply;
+/// Returns the [`request_spec`](super::RouteConfig::request_spec) of a route with the plan `spec`.
+pub(super) fn request_spec(spec: &RouteSpec) -> RouteSpec {
+    let route = Route {
+        is_request: true,
+        ack_on: AckOn::Reply,
         // The sink reports a request whose fate it does not know, and the route sends it again.
-        route.request_delivery = DeliveryClass::AtMostOnce;
+        request_delivery: DeliveryClass::AtMostOnce,
         // The route's own timeout must come first, because the sink's counts as a lost connection.
-        route.timeout = Some(config.spec.settings.unresponsive_after * 2);
+        timeout: Some(spec.settings.unresponsive_after * 2),
+        ..spec.route.clone()
+    };
+    RouteSpec {
+        route,
+        ..spec.clone()
     }
 }

@@ -6,15 +6,15 @@
 
 mod repeats;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::sync::Arc;
+use std::collections::{HashMap, VecDeque};
 
-use weida_engine::adapter::GraphNode;
+use weida_engine::adapter::{GraphNode, Spread};
 use weida_engine::config::Diagnostics;
 use weida_engine::{Template, TopicSyntax, report};
 
-use super::derive::replace_wildcards;
-use super::{RouteConfig, RouteOptions, paths};
+use super::RouteConfig;
+use super::resolve::Resolved;
+use super::templates::replace_wildcards;
 
 /// One level of a topic pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,8 @@ enum Level {
 
 type TopicPattern = Vec<Level>;
 
-struct Edge<'a> {
+/// A route, with the topics that it reads and writes.
+struct Hop<'a> {
     route: &'a RouteConfig,
     /// The route whose source supplies the messages. This is `route` itself, unless `route` carries
     /// another route's dead letters or replies.
@@ -35,36 +36,17 @@ struct Edge<'a> {
     writes: Vec<TopicPattern>,
 }
 
-/// Sets `is_two_way` of every route that has a counterpart in the opposite direction, also where
-/// either direction leads through paths.
-pub(super) fn mark_two_way(routes: &mut [RouteConfig]) {
-    let of_routes = Vec::from_iter(routes.iter().map(|route| paths::connections(route, routes)));
-    let all: BTreeSet<_> = of_routes
-        .iter()
-        .flatten()
-        .map(|(from, to)| (from, to))
-        .collect();
-    for (route, connections) in routes.iter_mut().zip(&of_routes) {
-        let has_reverse = |(from, to): &(GraphNode, GraphNode)| {
-            ![from, to].contains(&&GraphNode::Unknown) && all.contains(&(to, from))
-        };
-        if connections.iter().any(has_reverse) {
-            Arc::make_mut(&mut route.spec).is_two_way = true;
-        }
-    }
-}
-
 /// Reports cycles, and routes that publish messages where they came from.
-pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut Diagnostics) {
+pub(super) fn check(routes: &[RouteConfig], resolved: &[Resolved], out: &mut Diagnostics) {
     let checked = routes
         .iter()
-        .zip(options)
-        .filter(|(_, options)| !options.allow_cycle);
-    let edges: Vec<Edge<'_>> = checked.map(|(route, _)| Edge::new(route, routes)).collect();
+        .zip(resolved)
+        .filter(|(_, resolved)| !resolved.draft.options.allow_cycle);
+    let hops: Vec<Hop<'_>> = checked.map(|(route, _)| Hop::new(route, routes)).collect();
     let mut successors = Vec::new();
-    for writer in &edges {
-        let mut readers: Vec<usize> = (0..edges.len()).collect();
-        readers.retain(|reader| writer.may_feed(&edges[*reader]));
+    for writer in &hops {
+        let mut readers: Vec<usize> = (0..hops.len()).collect();
+        readers.retain(|reader| writer.may_feed(&hops[*reader]));
         if writer.route.replies_of().is_some() && republishes_unchanged(writer.origin, writer.route)
         {
             let key = writer.route.sink.template_key;
@@ -88,15 +70,15 @@ pub(super) fn check(routes: &[RouteConfig], options: &[RouteOptions], out: &mut 
                 help: "set another `{key}` in `to`, such as \"copy{}{{topic}}\"",
                 writer.route.sink.syntax.separator());
         }
-        readers.retain(|reader| writer.forms_cycle_step(&edges[*reader]));
+        readers.retain(|reader| writer.forms_cycle_step(&hops[*reader]));
         successors.push(readers);
     }
     repeats::check(routes, out);
     for cycle in find_cycles(&successors) {
-        let name = |index: &usize| edges[*index].route.route.name.as_str();
+        let name = |index: &usize| hops[*index].route.route.name.as_str();
         let names: Vec<&str> = cycle.iter().chain(&cycle[..1]).map(name).collect();
         let last = cycle.iter().max().map_or(0, |index| *index);
-        report!(out, error "E039" at edges[last].route.section.location(),
+        report!(out, error "E039" at hops[last].route.section.location(),
             "these routes form a cycle: {}", names.join(" -> ");
             help: "change a topic so that the routes do not read each other's messages, or add \
                    `allow_cycle = true` to one of them");
@@ -168,7 +150,7 @@ fn find_cycles(successors: &[Vec<usize>]) -> Vec<Vec<usize>> {
     cycles
 }
 
-impl<'a> Edge<'a> {
+impl<'a> Hop<'a> {
     fn new(route: &'a RouteConfig, routes: &'a [RouteConfig]) -> Self {
         let origin_id = route
             .dead_letters_of
@@ -216,8 +198,8 @@ impl<'a> Edge<'a> {
         }
         let from = reader.route.from.as_ref();
         let subscriptions = from.and_then(|from| from.subscriptions(source, &self.route.to));
-        let is_fixed = self.route.route.topic.is_static() || sink.fixed_destination;
-        let topic_selects_queue = sink.namespace.as_deref() == Some("");
+        let is_fixed = self.route.route.topic.is_static() || sink.spread == Spread::Fixed;
+        let topic_selects_queue = sink.place.exchange() == Some("");
         let is_written = |filter: &String| {
             let read = parse_filter(filter, source.syntax);
             self.writes.iter().any(|written| intersect(written, &read))

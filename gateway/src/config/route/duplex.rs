@@ -3,13 +3,13 @@
 use weida_engine::adapter::{AnyEnd, Exchange, RETURN_SUFFIX};
 use weida_engine::config::{Diagnostics, Section};
 use weida_engine::engine::End;
-use weida_engine::report;
+use weida_engine::{RouteId, report};
 
-use super::derive::RouteLoader;
 use super::guarantee::RouteDraft;
-use super::{RouteConfig, RouteOptions, ends};
+use super::read::RouteReader;
+use super::{RouteOptions, ends};
 
-impl RouteLoader<'_> {
+impl RouteReader<'_> {
     /// Returns the number of `[[route]]` tables whose table `key` names the socket of `end`.
     pub(super) fn count_uses(&self, key: &str, end: &AnyEnd) -> usize {
         let role = end.adapter.role.as_str();
@@ -21,19 +21,18 @@ impl RouteLoader<'_> {
         routes.iter().filter(names_end).count()
     }
 
-    /// Builds the route from the destination of `route` back to its source, unless a configured
+    /// Returns the route from the destination of `route` back to its source, unless a configured
     /// route covers that direction. One end must be a duplex socket. The other is one too, or a
     /// peer's address without a `pattern`, where another gateway derives the matching route.
-    pub(super) fn return_route(
+    pub(super) fn return_draft(
         &mut self,
-        route: &RouteConfig,
-        options: &RouteOptions,
+        route: &RouteDraft,
         out: &mut Diagnostics,
-    ) -> Option<(RouteConfig, RouteOptions)> {
-        let id = format!("{}{RETURN_SUFFIX}", route.route.id);
-        let name = format!("{}{RETURN_SUFFIX}", route.route.name);
+    ) -> Option<RouteDraft> {
+        let id = format!("{}{RETURN_SUFFIX}", route.id);
+        let name = format!("{}{RETURN_SUFFIX}", route.name);
         let instances = self.scope.instances;
-        let mut scope = self.end_scope(&id);
+        let mut scope = self.scope.of_end(&id);
         let is_duplex =
             |end: &AnyEnd| matches!(end.exchange(instances, scope), Exchange::Duplex { .. });
         let address_key = |end: &AnyEnd| {
@@ -46,7 +45,7 @@ impl RouteLoader<'_> {
         let to = &route.to;
         let section = route.section.without(&["to.topic"]);
         let section = match (is_duplex(from), is_duplex(to)) {
-            _ if route.route.is_request => return None,
+            _ if route.is_request => return None,
             (true, true) if self.count_uses("from", to) == 0 => section,
             (true, false) if self.count_uses("to", from) == 0 => {
                 section.with_suffix(&format!("to.{}", address_key(to)?), RETURN_SUFFIX)
@@ -64,34 +63,42 @@ impl RouteLoader<'_> {
         let source = from.source_caps(instances, scope, &mut problems);
         scope.source = Some(&source);
         let sink = to.sink_caps(instances, scope, &mut problems);
-        let draft = RouteDraft {
+        if !self.names.insert(name.clone()) {
+            report!(out, error "E010" at route.section.key("name"),
+                "the route for the opposite direction is named `{name}`, like another route";
+                help: "rename the route `{name}`");
+            return None;
+        }
+        report_problems(&section, &problems, out);
+        Some(RouteDraft {
+            name: RouteId::new(&name),
+            id: RouteId::new(&id),
             section,
             options: RouteOptions {
-                id: Some(id),
-                delivery: options.delivery,
-                max_message_bytes: options.max_message_bytes,
-                allow_cycle: options.allow_cycle,
+                delivery: route.options.delivery,
+                max_message_bytes: route.options.max_message_bytes,
+                allow_cycle: route.options.allow_cycle,
                 ..RouteOptions::default()
             },
             is_request: false,
+            is_return: true,
             from: Some(from),
             own_source: None,
             sends_requests: false,
             source,
             to,
             sink,
-        };
-        let config = self.build_route_config(&name, draft, None, &[], &mut problems);
-        if !self.names.insert(name.clone()) {
-            report!(out, error "E010" at route.section.key("name"),
-                "the route for the opposite direction is named `{name}`, like another route";
-                help: "rename the route `{name}`");
-        } else if let Some(problem) = problems.has_errors().then(|| problems.to_text(false)) {
-            let problem = problem.lines().next().unwrap_or_default().to_owned();
-            report!(out, error "E048" at route.section.key("to"),
-                "cannot derive the route for the opposite direction: {problem}";
-                help: "add a `[[route]]` from this route's destination back to its source");
-        }
-        config
+        })
+    }
+}
+
+/// Reports the errors of the opposite direction of `route` as one, because it has no table of its own.
+pub(super) fn report_problems(route: &Section, problems: &Diagnostics, out: &mut Diagnostics) {
+    if problems.has_errors() {
+        let text = problems.to_text(false);
+        let problem = text.lines().next().unwrap_or_default();
+        report!(out, error "E048" at route.key("to"),
+            "cannot derive the route for the opposite direction: {problem}";
+            help: "add a `[[route]]` from this route's destination back to its source");
     }
 }

@@ -97,12 +97,26 @@ fn find_adapter(
             return None;
         }
     };
-    let adapters = || scope.adapters.iter();
-    if let Some(adapter) = adapters().find(|adapter| adapter.end_key == Some(key)) {
+    if let Some(adapter) = scope
+        .adapters
+        .iter()
+        .find(|adapter| adapter.end_key == Some(key))
+    {
         let is_complete =
             all_tables_were_read(adapter, scope.instances, scope.root, scope.adapters);
         return is_complete.then(|| (adapter.clone(), "".into()));
     }
+    find_instance(scope, section, key, end, out)
+}
+
+/// Finds the broker or listener that the value of `key` names.
+fn find_instance(
+    scope: RouteScope<'_>,
+    section: &Section,
+    key: &str,
+    end: End,
+    out: &mut Diagnostics,
+) -> Option<(AnyAdapter, Arc<str>)> {
     let Some(name) = section.text(key) else {
         report!(out, error "E005" at section.value(key),
             "`{key}` must be a name in quotes";
@@ -114,7 +128,10 @@ fn find_adapter(
     // `socket = NAME` can match both a listener and a broker. Prefer the one whose protocol
     // supports both roles, since `socket` is meant for such protocols.
     let mut socket_instances = named.iter().filter(|AnyInstance { adapter, .. }| {
-        let same_protocol = adapters().filter(|other| other.protocol == adapter.protocol);
+        let same_protocol = scope
+            .adapters
+            .iter()
+            .filter(|other| other.protocol == adapter.protocol);
         !adapter.shared && same_protocol.count() > 1
     });
     let preferred = socket_instances.next();

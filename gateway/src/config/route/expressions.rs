@@ -15,43 +15,23 @@ use weida_expr::{
 
 use super::RouteOptions;
 use super::guarantee::RouteDraft;
+use super::templates::Templates;
 
-/// Compiles all expressions of a route. Returns `None` if it has no valid one. `destination` has
-/// the templates of the destination's name and of its other texts.
+/// Compiles all expressions of a route. Returns `None` if it has no valid one.
 pub(super) fn compile_route(
     draft: &RouteDraft,
-    destination: &[(Template, Location)],
-    ordering_key: Option<&Template>,
+    templates: &Templates,
     max_message_bytes: usize,
     data_dir: &Path,
     out: &mut Diagnostics,
 ) -> Option<Pipeline> {
     let section = &draft.section;
     let options = &draft.options;
-    if let Some(key) =
-        ordering_key.filter(|key| key.is_static() && key.as_str().starts_with("json."))
-    {
-        report!(out, warning "W022" at section.value("ordering_key"),
-            "this is literal text, so all messages get the same ordering key";
-            help: "write \"{{{key}}}\"");
-    }
-    for (template, location) in destination {
-        check_replaced_headers(draft, template, location, out);
-    }
-    check_withheld_headers(draft, destination, ordering_key, out);
+    check_templates(draft, templates, out);
     let [input_type, output_type] = message_types(draft, data_dir, out).unwrap_or_default();
     let compile = |text: &str, result, location: Location, out: &mut Diagnostics| {
         let expression = compile(text, result, options, location.clone(), out)?;
-        let fields = expression.fields_of("protobuf").unwrap_or_default();
-        let lacks = |name: &&&str| {
-            input_type
-                .as_ref()
-                .is_some_and(|read| !read.has_field(name))
-        };
-        if let Some(name) = fields.iter().find(lacks) {
-            report!(out, error "E058" at location, "the type of `protobuf.read` has no field `{name}`";
-                help: "write the name as in the `.proto` file");
-        }
+        check_protobuf_fields(&expression, input_type.as_ref(), location, out);
         Some(expression)
     };
     let mut compile_key =
@@ -94,11 +74,15 @@ pub(super) fn compile_route(
         when,
         split,
         id_headers: id_headers.map(str::to_owned).collect(),
-        destination: destination
+        destination: templates
+            .destination
             .iter()
             .flat_map(|(template, location)| compile_template(Some(template), location.clone()))
             .collect(),
-        ordering_key: compile_template(ordering_key, section.value("ordering_key")),
+        ordering_key: compile_template(
+            templates.ordering_key.as_ref(),
+            section.value("ordering_key"),
+        ),
         on_change,
         headers,
         transform,
@@ -115,9 +99,46 @@ pub(super) fn compile_route(
     )
 }
 
+fn check_protobuf_fields(
+    expression: &Expression,
+    read: Option<&MessageType>,
+    location: Location,
+    out: &mut Diagnostics,
+) {
+    let fields = expression.fields_of("protobuf").unwrap_or_default();
+    let lacks = |name: &&&str| read.is_some_and(|read| !read.has_field(name));
+    if let Some(name) = fields.iter().find(lacks) {
+        report!(out, error "E058" at location, "the type of `protobuf.read` has no field `{name}`";
+            help: "write the name as in the `.proto` file");
+    }
+}
+
+/// Reports the templates that do not fit the route's other keys.
+fn check_templates(draft: &RouteDraft, templates: &Templates, out: &mut Diagnostics) {
+    let ordering_key = templates.ordering_key.as_ref();
+    let names = || templates.series.iter().chain([templates.topic()]);
+    check_report_of_parts(
+        draft,
+        names().chain(&templates.query_values).chain(ordering_key),
+        out,
+    );
+    check_interval_of_query(draft, &templates.query_values, out);
+    check_value_in_names(draft, names(), ordering_key, out);
+    if let Some(key) =
+        ordering_key.filter(|key| key.is_static() && key.as_str().starts_with("json."))
+    {
+        report!(out, warning "W022" at draft.section.value("ordering_key"),
+            "this is literal text, so all messages get the same ordering key";
+            help: "write \"{{{key}}}\"");
+    }
+    for (template, location) in &templates.destination {
+        check_replaced_headers(draft, template, location, out);
+    }
+}
+
 /// Reports a route whose `report` would take the parts of a message for versions of each other.
 /// `names` are the templates by which it tells messages apart.
-pub(super) fn check_report_of_parts<'a>(
+fn check_report_of_parts<'a>(
     draft: &RouteDraft,
     names: impl Iterator<Item = &'a Template>,
     out: &mut Diagnostics,
@@ -142,11 +163,7 @@ pub(super) fn check_report_of_parts<'a>(
 
 /// Reports a route whose `report.min_interval` would hold the readings of one device separately, so
 /// that an older one could arrive last.
-pub(super) fn check_interval_of_query(
-    draft: &RouteDraft,
-    query_values: &[Template],
-    out: &mut Diagnostics,
-) {
+fn check_interval_of_query(draft: &RouteDraft, query_values: &[Template], out: &mut Diagnostics) {
     let report = draft.options.report.as_ref();
     let has_interval = report.is_some_and(|report| report.min_interval.is_some());
     let mut expressions = query_values.iter().flat_map(Template::expressions);
@@ -160,7 +177,7 @@ pub(super) fn check_interval_of_query(
 
 /// Reports a route whose `report` could lose or reorder changes, because one of the destination's
 /// `names` reads what `on_change` compares.
-pub(super) fn check_value_in_names<'a>(
+fn check_value_in_names<'a>(
     draft: &RouteDraft,
     names: impl Iterator<Item = &'a Template>,
     ordering_key: Option<&Template>,
@@ -304,40 +321,48 @@ fn check_replaced_headers(
 }
 
 /// Reports each header that the route reads although its source drops it as a credential.
-fn check_withheld_headers(
+pub(super) fn check_withheld_headers(
     draft: &RouteDraft,
-    destination: &[(Template, Location)],
-    ordering_key: Option<&Template>,
+    templates: &Templates,
     out: &mut Diagnostics,
 ) {
     let section = &draft.section;
     let options = &draft.options;
-    let source = &draft.source;
-    let Some(kept) = &source.kept_credentials else {
+    let Some(http) = &draft.source.origin.senders.http else {
         return;
     };
-    let kept = HeaderNames::from_iter(kept.iter().map(String::as_str));
+    let is_at_listener = draft.is_from_listener();
+    let kept = HeaderNames::from_iter(http.kept_credentials.iter().map(String::as_str));
     for name in HeaderNames::HTTP_CREDENTIALS {
         let is_removed = options
             .headers
             .remove
             .iter()
             .any(|removed| removed.eq_ignore_ascii_case(name));
-        if draft.to.adapter.protocol == "http" && kept.keeps_credential(name) && !is_removed {
+        if is_at_listener
+            && draft.sink.syntax.is_http_path()
+            && kept.keeps_credential(name)
+            && !is_removed
+        {
             report!(out, warning "W015" at section.value("from.keep_headers"),
                 "the route can read the header {name:?}, but an HTTP destination never receives it";
                 help: "give the destination a login of its own, and add `headers.remove = [{name:?}]`");
         }
     }
+    let place = if is_at_listener {
+        ""
+    } else {
+        " to the route at the listener"
+    };
     let mut check = |name: &str, location: Location| {
         let is_signature = |header: &String| header.eq_ignore_ascii_case(name);
         let is_credential = HeaderNames::is_credential(&name.to_ascii_lowercase())
-            || source.signature_header.as_ref().is_some_and(is_signature);
+            || http.signature_header.as_ref().is_some_and(is_signature);
         if is_credential && !kept.keeps_credential(name) {
             report!(out, error "E058" at location,
                 "the listener drops the header {name:?}, because it looks like a credential";
-                help: "add `from.keep_headers = [{name:?}]`; to hide it from the destination, also \
-                       add `headers.remove = [{name:?}]` and read it as `headers[{name:?}]`");
+                help: "add `from.keep_headers = [{name:?}]`{place}; to hide it from the destination, \
+                       also add `headers.remove = [{name:?}]` and read it as `headers[{name:?}]`");
         }
     };
     let columns = draft.sink.columns.iter();
@@ -352,11 +377,7 @@ fn check_withheld_headers(
     for (key, text) in texts {
         named_headers(text).for_each(|name| check(name, section.value(key)));
     }
-    let templates = destination
-        .iter()
-        .map(|(template, location)| (template, location.clone()));
-    let key = ordering_key.map(|key| (key, section.value("ordering_key")));
-    for (template, location) in templates.chain(key) {
+    for (template, location) in templates.all(draft) {
         let is_sent = |name: &&str| !options.headers.set.contains_key(*name);
         let names = template.header_names().filter(is_sent);
         for name in names.chain(template.expressions().flat_map(named_headers)) {

@@ -1,22 +1,30 @@
-//! Derives a route's guarantees from the capabilities of its source and destination, and validates
-//! the configured options against them.
+//! Derives a route's guarantees from the capabilities of its source and destination.
+
+mod check;
 
 use std::time::Duration;
 
-use weida_engine::adapter::{AnyEnd, NativeDeadLetters, OwnPath, Rejections, SinkCaps, SourceCaps};
-use weida_engine::config::{Diagnostics, Section};
+use weida_engine::adapter::{
+    Acks, AnyEnd, Flow, OwnPath, Receiver, Replies, Senders, SinkCaps, SourceCaps,
+};
+use weida_engine::config::Section;
 use weida_engine::engine::{Ordering, Overflow, SpoolPlan, Spooling, Unroutable, UnroutableBasis};
-use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, Keeps, Level, LossDescription, report};
+use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, Keeps, Level, LossDescription, RouteId};
 
+use super::graph::Vertex;
 use super::{DeadLetterTo, OwnSource, RouteOptions};
 
 /// A route whose source and destination have been validated, but whose defaults have not been
 /// derived yet.
 #[derive(Clone)]
 pub(super) struct RouteDraft {
+    pub(super) name: RouteId,
+    pub(super) id: RouteId,
     pub(super) section: Section,
     pub(super) options: RouteOptions,
     pub(super) is_request: bool,
+    /// Whether the gateway has added the route as the opposite direction of another.
+    pub(super) is_return: bool,
     pub(super) from: Option<AnyEnd>,
     pub(super) own_source: Option<OwnSource>,
     /// Whether the sink sends the route's one-way messages as requests, for `reply.to`.
@@ -26,10 +34,62 @@ pub(super) struct RouteDraft {
     pub(super) sink: SinkCaps,
 }
 
+impl Vertex for RouteDraft {
+    fn id(&self) -> &RouteId {
+        &self.id
+    }
+
+    fn source(&self) -> &SourceCaps {
+        &self.source
+    }
+
+    fn sink(&self) -> &SinkCaps {
+        &self.sink
+    }
+
+    fn own_source(&self) -> Option<&OwnSource> {
+        self.own_source.as_ref()
+    }
+}
+
 impl RouteDraft {
+    /// Returns whether the route reads a published path.
+    pub(super) fn is_reader(&self) -> bool {
+        self.source.own_path == Some(OwnPath::Published)
+    }
+
+    /// Returns whether the destination is a path that routes read, and that no peer may.
+    pub(super) fn has_only_readers(&self) -> bool {
+        self.sink.handover.receiver == Receiver::Readers { has_peers: false }
+    }
+
+    pub(super) const fn carries_replies(&self) -> bool {
+        matches!(self.own_source, Some(OwnSource::Replies(_)))
+    }
+
+    pub(super) fn is_from_listener(&self) -> bool {
+        self.from.iter().any(|from| from.section.has("listener"))
+    }
+
+    /// Returns what the messages say about their senders when they leave the route.
+    pub(super) fn senders(&self) -> Senders {
+        let mut senders = self.source.origin.senders.clone();
+        if let Some(http) = &mut senders.http {
+            let headers = &self.options.headers;
+            http.kept_credentials
+                .extend(headers.set.keys().chain(headers.compute.keys()).cloned());
+        }
+        senders
+    }
+
+    /// Returns the reason why the route's ends cannot provide at-least-once, if any.
+    pub(super) fn delivery_limit(&self) -> Option<&'static str> {
+        self.at_least_once_obstacle(self.options.idempotent)
+    }
+
     /// Returns whether the route carries only ticks, from its own timer or through a path.
-    pub(super) const fn has_timer(&self) -> bool {
-        self.source.tick_period.is_some()
+    const fn has_timer(&self) -> bool {
+        self.source.origin.flow.tick_period().is_some()
     }
 
     /// Returns the route as it applies to its one-way messages.
@@ -42,16 +102,19 @@ impl RouteDraft {
 
     /// Returns the reason why the route cannot be at-least-once with this value of `idempotent`, or
     /// `None` if it can.
-    pub(super) fn at_least_once_obstacle(&self, idempotent: bool) -> Option<&'static str> {
+    fn at_least_once_obstacle(&self, idempotent: bool) -> Option<&'static str> {
         let may_execute_twice = self.is_request && !idempotent;
-        if self.keeps_received() && !self.source.acks.is_yes() && !self.has_lossy_option() {
+        if self.keeps_received() && !self.source.origin.acks.is_yes() && !self.has_lossy_option() {
             // The guarantee starts when the message has arrived.
-            return self.sink.reliable.reason();
+            return self.sink.handover.reliable.reason();
         }
-        (self.source.acks.reason())
-            .or_else(|| self.sink.reliable.reason())
+        (self.source.origin.acks.reason())
+            .or_else(|| self.sink.handover.reliable.reason())
             .or_else(|| may_execute_twice.then_some("a retried request may be executed twice"))
-            .or_else(|| self.source.redelivers.reason())
+            .or(match self.source.origin.acks {
+                Acks::Once(reason) => Some(reason),
+                Acks::Redelivers | Acks::None(_) => None,
+            })
     }
 
     /// Returns whether the file or the destination asks to keep messages, which then includes those
@@ -66,7 +129,7 @@ impl RouteDraft {
         };
         let is_wanted = self.spills()
             || wants_dead_letters
-            || self.sink.keeps_received
+            || self.sink.handover.receiver == Receiver::SiteQueues
             || options.delivery == Some(DeliveryClass::AtLeastOnce);
         is_wanted && !self.is_request && !self.accepts_loss()
     }
@@ -84,10 +147,7 @@ impl RouteDraft {
     }
 
     pub(super) fn delivery(&self) -> DeliveryClass {
-        match (
-            self.options.delivery,
-            self.at_least_once_obstacle(self.options.idempotent),
-        ) {
+        match (self.options.delivery, self.delivery_limit()) {
             (Some(configured), _) => configured,
             (None, Some(_)) => DeliveryClass::AtMostOnce,
             (None, None) => DeliveryClass::AtLeastOnce,
@@ -101,7 +161,7 @@ impl RouteDraft {
         } else {
             Keeps::Acknowledged
         };
-        let source_waits = self.source.is_queue || self.source.acks.is_yes();
+        let source_waits = self.source.origin.flow.is_queue() || self.source.origin.acks.is_yes();
         if self.is_reliable() {
             DeliveryPlan::AtLeastOnce(keeps)
         } else if keeps == Keeps::All || (source_waits && !self.accepts_loss()) {
@@ -116,17 +176,18 @@ impl RouteDraft {
     }
 
     fn is_fan_out(&self) -> bool {
-        self.sink.fan_out || (self.source.fan_out && !self.is_reliable())
+        self.sink.handover.is_fan_out()
+            || (self.source.origin.flow == Flow::FanOut && !self.is_reliable())
     }
 
     /// Returns whether the source's request is completed only by the destination's reply, not by an
     /// earlier acknowledgement.
     fn waits_for_reply(&self) -> bool {
-        self.is_request && !self.sink.ack_only && !self.sink.acks_before_reply
+        self.is_request && matches!(self.sink.replies, Replies::ToRequests | Replies::ToMessages)
     }
 
     fn lacks_backpressure(&self) -> bool {
-        !self.is_request && !self.source.backpressure
+        !self.is_request && !self.source.origin.has_backpressure()
     }
 
     fn spills(&self) -> bool {
@@ -139,8 +200,14 @@ impl RouteDraft {
         if self.is_request {
             Some("a requester does not wait for the spool")
         } else {
-            self.sink.spool.reason()
+            self.sink.handover.spool.reason()
         }
+    }
+
+    fn is_acked_by_store(&self, level: AckOn) -> bool {
+        let by_store =
+            level == AckOn::Stored || level == AckOn::Accepted && !self.sink.handover.is_to_peer();
+        by_store && self.spills() && self.spool_obstacle().is_none()
     }
 
     pub(super) fn ack_on(&self) -> AckOn {
@@ -151,12 +218,13 @@ impl RouteDraft {
         // A weida peer may read concurrent transfers in any order. So an ordered route must wait
         // until the peer reports a message as accepted.
         let needs_reports = !self.accepts_loss() || self.options.ordering != Ordering::None;
-        let is_unconfirmed = self.accepts_loss() || self.sink.confirms < Level::Receipt;
+        let is_unconfirmed = self.accepts_loss() || self.sink.handover.confirms < Level::Receipt;
         if self.waits_for_reply() {
             AckOn::Reply
-        } else if self.is_fan_out() || self.is_request && self.source.unbounded_peer_latency {
+        } else if self.is_fan_out() || self.is_request && self.source.origin.unbounded_peer_latency
+        {
             AckOn::Sent
-        } else if self.sink.peer_reports && !self.is_request && needs_reports {
+        } else if self.sink.handover.is_to_peer() && !self.is_request && needs_reports {
             AckOn::Accepted
         } else if is_unconfirmed {
             AckOn::Sent
@@ -168,11 +236,12 @@ impl RouteDraft {
     /// Returns `timeout` or its default. By default, a one-way message expires only with an
     /// explicit `delivery = "at-most-once"`.
     pub(super) fn timeout(&self) -> Option<Duration> {
-        let default = if self.source.unbounded_peer_latency || self.sink.unbounded_peer_latency {
-            self.is_request.then_some(30)
-        } else {
-            (self.is_request || self.accepts_loss()).then_some(10)
-        };
+        let default =
+            if self.source.origin.unbounded_peer_latency || self.sink.unbounded_peer_latency {
+                self.is_request.then_some(30)
+            } else {
+                (self.is_request || self.accepts_loss()).then_some(10)
+            };
         let configured = self.options.timeout.map(|timeout| timeout.get());
         configured.or_else(|| default.map(Duration::from_secs))
     }
@@ -180,7 +249,7 @@ impl RouteDraft {
     /// Returns what a full route does. Everything else derives from this result.
     pub(super) fn overflow(&self) -> Overflow {
         let rejection_removes_message =
-            self.source.native_dead_letters != NativeDeadLetters::No && !self.is_request;
+            self.source.rejections.has_dead_lettering() && !self.is_request;
         match self.options.overflow {
             // Backpressure leaves the message in its queue, where the broker would dead-letter it.
             Some(Overflow::Reject) if rejection_removes_message => Overflow::Block,
@@ -200,7 +269,7 @@ impl RouteDraft {
             };
             SpoolPlan {
                 when,
-                while_stopped: self.source.needs_prompt_acks,
+                while_stopped: self.source.origin.flow.needs_prompt_acks(),
                 ..SpoolPlan::SPILL
             }
         } else if store_is_durable && self.spools_by_default() {
@@ -213,9 +282,11 @@ impl RouteDraft {
     /// Returns whether the route spools late messages although the file has no `overflow`.
     fn spools_by_default(&self) -> bool {
         // A receipt is enough. The route is then at-most-once, but an outage need not cost messages.
-        let suits_sink = self.sink.confirms >= Level::Receipt && self.spool_obstacle().is_none();
-        self.source.needs_prompt_acks
-            && self.source.acks.is_yes()
+        let suits_sink =
+            self.sink.handover.confirms >= Level::Receipt && self.spool_obstacle().is_none();
+        // A reply must not cost another call.
+        (self.source.origin.flow.needs_prompt_acks() || self.carries_replies())
+            && self.source.origin.acks.is_yes()
             && suits_sink
             && self.options.overflow.is_none()
             && self.may_acknowledge_from_spool()
@@ -224,7 +295,7 @@ impl RouteDraft {
     /// Returns whether the route reads a path, and may spool when it would hold up other readers.
     pub(super) fn spools_for_other_readers(&self, store_is_durable: bool) -> bool {
         store_is_durable
-            && self.source.own_path == Some(OwnPath::Published)
+            && self.is_reader()
             && matches!(self.options.overflow, None | Some(Overflow::Spill))
             && self.may_acknowledge_from_spool()
     }
@@ -234,10 +305,10 @@ impl RouteDraft {
         !self.accepts_loss() && self.ack_on() != AckOn::Processed
     }
 
-    pub(super) const fn unroutable_basis(&self) -> UnroutableBasis {
+    pub(super) fn unroutable_basis(&self) -> UnroutableBasis {
         if self.options.on_unroutable.is_some() {
             UnroutableBasis::Configured
-        } else if self.sink.has_readers && !self.sink.has_peers {
+        } else if self.has_only_readers() {
             UnroutableBasis::Readers
         } else {
             UnroutableBasis::Subscribers
@@ -245,7 +316,7 @@ impl RouteDraft {
     }
 
     pub(super) fn on_unroutable(&self) -> Unroutable {
-        let is_queue = self.source.is_queue && !self.source.is_temporary;
+        let is_queue = self.source.origin.flow == Flow::Queue;
         let has_only_readers = self.unroutable_basis() == UnroutableBasis::Readers;
         match (self.options.on_unroutable, self.sink.unroutable) {
             (Some(configured), _) => configured,
@@ -261,11 +332,11 @@ impl RouteDraft {
         // A source that acknowledges or is a queue deletes each message once the route acknowledges
         // it, even if the destination is at-most-once. So its undeliverable messages must be
         // stored.
-        let source_deletes_on_ack =
-            !self.accepts_loss() && (self.source.acks.is_yes() || self.source.is_queue);
+        let source_deletes_on_ack = !self.accepts_loss()
+            && (self.source.origin.acks.is_yes() || self.source.origin.flow.is_queue());
         let is_configured = self.options.on_unroutable == Some(Unroutable::DeadLetter);
         // A queue in the gateway's store hands back the messages that its consumers reject.
-        let is_configured = is_configured || self.sink.confirms == Level::Stored;
+        let is_configured = is_configured || self.sink.handover.confirms == Level::Stored;
         match self.options.dead_letter.to {
             Some(configured) => configured.0,
             None if self.has_timer() => DeadLetterTo::Discard,
@@ -282,14 +353,14 @@ impl RouteDraft {
     pub(super) fn losses(&self) -> Vec<LossDescription> {
         let mut losses = Vec::new();
         let mut add = |name, detail| losses.push(LossDescription::new(name, detail));
-        if self.source.fan_out {
+        if self.source.origin.flow == Flow::FanOut {
             let detail = "messages published during a disconnect are missed";
             add("fan-out", detail);
         }
-        if self.sink.fan_out {
+        if self.sink.handover.is_fan_out() {
             let detail = "a subscriber that is disconnected or slow misses messages";
             add("fan-out", detail);
-        } else if self.sink.has_readers {
+        } else if self.sink.has_readers() {
             let detail = "a peer that is disconnected or slow misses messages, unlike a route";
             add("fan-out", detail);
         }
@@ -297,7 +368,7 @@ impl RouteDraft {
             let detail = "a message that may have arrived is not sent again";
             add("at-most-once", detail);
         }
-        if self.sink.peer_reports && !self.is_request && self.ack_on() == AckOn::Receipt {
+        if self.sink.handover.is_to_peer() && !self.is_request && self.ack_on() == AckOn::Receipt {
             let detail = "a receipt only shows that the peer's transport has the bytes";
             add("receipt", detail);
         }
@@ -306,247 +377,17 @@ impl RouteDraft {
             Overflow::DropOldest => add("drop-oldest", "a full route drops its oldest message"),
             Overflow::Block | Overflow::Reject | Overflow::Spill => {}
         }
-        for loss in self.source.losses.iter().chain(&self.sink.losses) {
+        for loss in self
+            .source
+            .texts
+            .losses
+            .iter()
+            .chain(&self.sink.texts.losses)
+        {
             if !losses.contains(loss) {
                 losses.push(loss.clone());
             }
         }
         losses
-    }
-
-    /// Reports the keys that require more than the source and destination can provide, or that have
-    /// no effect.
-    pub(super) fn check(&self, store_is_durable: bool, out: &mut Diagnostics) {
-        let obstacle = self.at_least_once_obstacle(self.options.idempotent);
-        if let Some(reason) = obstacle
-            && self.is_reliable()
-        {
-            let help = match self.at_least_once_obstacle(true) {
-                Some(_) => "remove `delivery` to get at-most-once",
-                None => "remove `delivery`, or set `idempotent = true` if that is harmless",
-            };
-            let message = format!("the route cannot be at-least-once: {reason}");
-            out.error("E038", self.section.value("delivery"), message, help);
-        } else {
-            self.check_ack_on(out);
-            self.check_overflow(out);
-        }
-        if self.is_request && self.options.split.is_some() {
-            report!(out, error "E031" at self.section.key("split"),
-                "a request cannot be split, because it has only one reply"; help: "remove `split`");
-        }
-        self.check_report(store_is_durable, out);
-        self.check_dead_letters(out);
-        if !store_is_durable {
-            self.check_memory_store(out);
-        }
-        self.check_unused_keys(out);
-    }
-
-    fn check_ack_on(&self, out: &mut Diagnostics) {
-        let Some(level) = self.options.ack_on else {
-            return;
-        };
-        let location = self.section.value("ack_on");
-        if let Some(reason) = self.ack_level_obstacle(level) {
-            let default = self.default_ack_on();
-            report!(out, error "E037" at location,
-                "`ack_on = \"{level}\"` is not possible: {reason}";
-                help: "remove `ack_on` to get `{default}`");
-        } else if !self.sink.peer_reports || self.is_request || self.is_acked_by_store(level) {
-            // The remaining warnings apply only when the acknowledgement comes from a weida peer.
-        } else if matches!(level, AckOn::Stored | AckOn::Processed) {
-            report!(out, warning "W013" at location,
-                "messages stay in flight unless the peer's application reports `{level}`";
-                help: "make sure that it does, or remove `ack_on`");
-        } else if level == AckOn::Receipt && self.is_reliable() {
-            report!(out, warning "W021" at location,
-                "a receipt comes from the peer's transport: the message is lost if the peer then \
-                 rejects it or stops";
-                help: "remove `ack_on`, unless the peer cannot report `accepted`");
-        }
-    }
-
-    fn is_acked_by_store(&self, level: AckOn) -> bool {
-        let by_store =
-            level == AckOn::Stored || level == AckOn::Accepted && !self.sink.peer_reports;
-        by_store && self.spills() && self.spool_obstacle().is_none()
-    }
-
-    /// Returns the reason why the source cannot be acknowledged at `level`, or `None` if it can.
-    fn ack_level_obstacle(&self, level: AckOn) -> Option<&'static str> {
-        let (max, reason_above_max) = self.sink.max_ack;
-        match level.level() {
-            Some(Level::Sent) if self.is_reliable() => {
-                Some("an at-least-once route needs a confirmation")
-            }
-            Some(_) if self.is_acked_by_store(level) => (!self.is_reliable())
-                .then_some("a spooled message may be sent twice, and the route is at-most-once"),
-            Some(Level::Processed) if self.spills() => {
-                Some("`overflow = \"spill\"` acknowledges a message when it is on disk")
-            }
-            Some(_) if self.waits_for_reply() => Some("the requester waits for the reply"),
-            Some(level) if self.is_fan_out() => {
-                (level > Level::Sent).then_some("a fan-out has no acknowledgements")
-            }
-            Some(level) => (level > max).then_some(reason_above_max),
-            None if !self.is_request => Some("the route carries messages without a reply"),
-            None if self.sink.ack_only => Some("the destination sends no reply"),
-            None => None,
-        }
-    }
-
-    fn check_overflow(&self, out: &mut Diagnostics) {
-        let Some(overflow) = self.options.overflow else {
-            return;
-        };
-        let drops = matches!(overflow, Overflow::DropNewest | Overflow::DropOldest);
-        let remove = "remove `overflow`";
-        let remove_or_accept = "remove `overflow`, or set `delivery = \"at-most-once\"`";
-        let (message, help) = match (overflow, self.source.rejections, self.sink.spool.reason()) {
-            (Overflow::Spill, _, Some(reason)) => {
-                (format!("this route cannot spill: {reason}"), remove)
-            }
-            _ if drops && self.is_reliable() => (
-                "a route that drops messages when it is full cannot be at-least-once".to_owned(),
-                remove_or_accept,
-            ),
-            (Overflow::Reject, Rejections::Lost, _) if self.is_reliable() => (
-                "this source loses a message that the route rejects".to_owned(),
-                remove_or_accept,
-            ),
-            (Overflow::Reject, Rejections::Unsupported, _) => (
-                "this source has no way to reject a message".to_owned(),
-                remove,
-            ),
-            (Overflow::Spill, _, None) => return,
-            _ if !drops && self.lacks_backpressure() && !self.sink.completes_immediately => (
-                "this source cannot wait while the route is full".to_owned(),
-                if self.spool_obstacle().is_some() {
-                    "remove `overflow` to drop new messages, or set it to \"drop-oldest\""
-                } else if self.is_reliable() {
-                    "remove `overflow` to drop new messages, or set it to \"spill\""
-                } else {
-                    "remove `overflow` to drop new messages, or set it to \"spill\" or \"drop-oldest\""
-                },
-            ),
-            _ => return,
-        };
-        out.error("E040", self.section.value("overflow"), message, help);
-    }
-
-    fn check_dead_letters(&self, out: &mut Diagnostics) {
-        let source_can_keep_message =
-            self.is_reliable() && self.source.acks.is_yes() && self.source.can_retain_undeliverable;
-        let assumes_dlx = self.options.dead_letter.assume_dlx;
-        let mut help = "write `to = \"store\"`";
-        let message = match (self.dead_letter_to(), self.source.native_dead_letters) {
-            (DeadLetterTo::Discard, _) => return,
-            _ if self.has_timer() => {
-                help = "remove `dead_letter`";
-                "a timer keeps no dead letters, because the next tick replaces a failed one"
-            }
-            (DeadLetterTo::Stop, _) if !source_can_keep_message && !self.spills() => {
-                "a message cannot stay at this source while the route is stopped"
-            }
-            (DeadLetterTo::Broker, NativeDeadLetters::No) => {
-                "this source has no dead-lettering of its own"
-            }
-            (DeadLetterTo::Broker, _) if self.spills() => {
-                "a spooled message cannot go back to its broker"
-            }
-            (DeadLetterTo::Broker, NativeDeadLetters::Unverified) if !assumes_dlx => {
-                help = "add `assume_dlx = true` to `dead_letter` if it has one, or write \
-                        `to = \"store\"`";
-                "the broker discards rejected messages unless the queue has a dead-letter \
-                 exchange, which the gateway cannot see"
-            }
-            _ => return,
-        };
-        out.error("E057", self.section.value("dead_letter.to"), message, help);
-    }
-
-    fn check_report(&self, store_is_durable: bool, out: &mut Diagnostics) {
-        let Some(report) = &self.options.report else {
-            return;
-        };
-        let waits_for_acks =
-            !self.accepts_loss() && (self.source.acks.is_yes() || self.source.is_queue);
-        let (message, help) = match (&report.on_change, report.min_interval) {
-            _ if self.is_request => (
-                "`report` would leave requests without a reply",
-                "remove `report`",
-            ),
-            (None, None) => (
-                "`report` needs `on_change` or `min_interval`",
-                "write `report.on_change = 'payload'`, or `report.min_interval = \"10s\"`",
-            ),
-            (_, Some(_)) if waits_for_acks && !store_is_durable => (
-                "`report.min_interval` keeps the newest message on disk, and `store.engine` is `memory`",
-                "remove `engine` from `[store]`, or set `delivery = \"at-most-once\"`",
-            ),
-            _ => return,
-        };
-        out.error("E031", self.section.key("report"), message, help);
-    }
-
-    fn check_memory_store(&self, out: &mut Diagnostics) {
-        let level = self.ack_on();
-        let from_store =
-            self.sink.acks_from_store && matches!(level, AckOn::Accepted | AckOn::Stored);
-        if from_store || self.is_acked_by_store(level) {
-            report!(out, error "E037" at self.section.value("ack_on"),
-                "`ack_on = \"{level}\"` needs a store on disk, and `store.engine` is `memory`";
-                help: "remove `ack_on`, or remove `engine` from `[store]`");
-        } else if self.spills() {
-            report!(out, warning "W017" at self.section.value("overflow"),
-                "spilled messages are lost when the process ends, because `store.engine` is \
-                 `memory`";
-                help: "remove `engine` from `[store]`");
-        }
-    }
-
-    fn check_unused_keys(&self, out: &mut Diagnostics) {
-        let mut warn_unused_keys = |keys: &[&str], reason: &str| {
-            for key in keys.iter().filter(|key| self.section.has(key)) {
-                report!(out, warning "W015" at self.section.key(key),
-                    "`{key}` has no effect: {reason}"; help: "remove it");
-            }
-        };
-        if self.sink.completes_immediately && self.on_unroutable() == Unroutable::Filter {
-            let reason = "the destination takes or drops every message at once";
-            warn_unused_keys(&["buffer", "retry", "timeout", "max_in_flight"], reason);
-            warn_unused_keys(&["attempt_timeout"], reason);
-            match self.overflow() {
-                Overflow::DropNewest | Overflow::Spill => {}
-                Overflow::DropOldest if self.lacks_backpressure() => {}
-                _ => warn_unused_keys(&["overflow"], reason),
-            }
-        }
-        if !self.is_request {
-            let reason = "the route carries no requests";
-            warn_unused_keys(&["idempotent", "reply_prefix"], reason);
-        }
-        let to = self.one_way().dead_letter_to();
-        if matches!(to, DeadLetterTo::Discard | DeadLetterTo::Stop) {
-            let reason =
-                "the route does not store dead letters unless `dead_letter.to` is \"store\"";
-            for key in ["max_messages", "max_bytes", "on_full"] {
-                warn_unused_keys(&[&format!("dead_letter.{key}")], reason);
-            }
-        }
-        if to != DeadLetterTo::Broker {
-            let reason = "`dead_letter.to` is not \"broker\"";
-            warn_unused_keys(&["dead_letter.assume_dlx"], reason);
-        }
-        let rate = self.options.rate_limit;
-        if rate.is_some_and(|rate| rate.per_second.get() == 0.0) {
-            let key = if self.section.has("rate_limit.per_second") {
-                "rate_limit.burst"
-            } else {
-                "rate_limit"
-            };
-            warn_unused_keys(&[key], "`per_second` sets no limit");
-        }
     }
 }

@@ -4,45 +4,52 @@ use serde_json::Value;
 use weida_engine::config::Diagnostics;
 use weida_engine::report;
 
-use super::{RouteConfig, RouteOptions};
+use super::guarantee::RouteDraft;
+use super::resolve::Resolved;
 
 /// The keys of `from` that name or tune a subscription, but do not select its messages.
 const SUBSCRIPTION_KEYS: [&str; 4] = ["qos", "consumer", "group", "subscription"];
 /// The same for a source that is bound to an exchange.
 const BINDING_KEYS: [&str; 2] = ["queue", "declare"];
 
-/// Sets [`RouteConfig::alternatives`].
-pub(super) fn link(routes: &mut [RouteConfig], options: &[RouteOptions], out: &mut Diagnostics) {
-    for (index, own) in options.iter().enumerate() {
-        let route = &routes[index];
-        if !own.otherwise {
-            continue;
-        }
-        let is_alternative = |(other, options): &(&RouteConfig, &RouteOptions)| {
-            !options.otherwise
-                && other.route.is_request == route.route.is_request
-                && origin(other) == origin(route)
-        };
-        let alternatives = routes.iter().zip(options).filter(is_alternative);
-        let alternatives: Vec<_> = alternatives.map(|(other, _)| other.clone()).collect();
+/// Returns the routes among `all` to which `route` leaves their messages.
+pub(super) fn alternatives<'a>(route: &RouteDraft, all: &'a [Resolved]) -> Vec<&'a Resolved> {
+    if !route.options.otherwise {
+        return Vec::new();
+    }
+    let is_alternative = |Resolved { draft: other, .. }: &&Resolved| {
+        !other.options.otherwise
+            && other.is_request == route.is_request
+            && origin(other) == origin(route)
+    };
+    all.iter().filter(is_alternative).collect()
+}
+
+/// Reports each `otherwise` that has no effect, or would lose messages.
+pub(super) fn check(all: &[Resolved], out: &mut Diagnostics) {
+    let routes = all.iter().map(|route| &route.draft);
+    for route in routes.filter(|route| route.options.otherwise) {
+        let alternatives = alternatives(route, all);
         let location = route.section.key("otherwise");
         if alternatives.is_empty() {
             report!(out, warning "W015" at location,
                 "`otherwise` has no effect: no other route has the same source";
                 help: "remove it, or give another route the same `from` with other topic filters");
-        } else if let Some(other) = alternatives.iter().find(|other| competes(route, other)) {
+        } else if let Some(other) = alternatives
+            .iter()
+            .find(|other| competes(route, &other.draft))
+        {
             report!(out, error "E031" at location,
                 "this route and `{}` share one queue, so each would discard the other's messages",
-                other.route.name;
+                other.draft.name;
                 help: "give each route its own queue, consumer or group");
         }
-        routes[index].alternatives = alternatives;
     }
 }
 
 /// Returns the part of a route's `from` that decides which messages its filters can match. An
 /// unknown key counts, so that a message is forwarded twice rather than not at all.
-fn origin(route: &RouteConfig) -> Option<Value> {
+fn origin(route: &RouteDraft) -> Option<Value> {
     let mut table = route.from.as_ref()?.section.to_json();
     let source = &route.source;
     let is_filter = |value: &Value| {
@@ -64,19 +71,20 @@ fn origin(route: &RouteConfig) -> Option<Value> {
 }
 
 /// Returns whether a broker gives each message to only one of the two routes.
-fn competes(route: &RouteConfig, other: &RouteConfig) -> bool {
+fn competes(route: &RouteDraft, other: &RouteDraft) -> bool {
     let Some((from, other)) = route.from.as_ref().zip(other.from.as_ref()) else {
         return false;
     };
     // A default queue, consumer or group belongs to one route.
     let is_named = |key| from.section.has(key);
-    let has_own_queue = route.source.is_queue
+    let has_own_queue = route.source.origin.flow.is_queue()
         && !["queue", "consumer", "group", "address"]
             .into_iter()
             .any(is_named);
     let queue = from.section.text("queue");
-    let has_same_queue =
-        route.source.is_queue && queue.is_some() && queue == other.section.text("queue");
+    let has_same_queue = route.source.origin.flow.is_queue()
+        && queue.is_some()
+        && queue == other.section.text("queue");
     route.source.readers_compete
         && from.section.has("broker")
         && !has_own_queue

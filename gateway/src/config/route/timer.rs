@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use weida_engine::WEIDA;
-use weida_engine::adapter::SourceCaps;
+use weida_engine::adapter::{Flow, SourceCaps};
 use weida_engine::config::{Diagnostics, Section};
 
 use super::Timer;
@@ -18,10 +18,9 @@ pub(super) fn read(route: &Section, out: &mut Diagnostics) -> Option<Duration> {
 }
 
 pub(super) fn source_caps(period: Duration) -> SourceCaps {
-    SourceCaps {
-        tick_period: Some(period),
-        can_retain_undeliverable: false,
-        buffer: (16, 1 << 20),
-        ..SourceCaps::new(&WEIDA)
-    }
+    let mut caps = SourceCaps::new(&WEIDA);
+    caps.origin.flow = Flow::Ticks(period);
+    caps.origin.can_retain_undeliverable = false;
+    caps.origin.buffer = (16, 1 << 20);
+    caps
 }

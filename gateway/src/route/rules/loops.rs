@@ -27,7 +27,7 @@
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
-use weida_engine::adapter::{LoopKind, RouteStats, Subscriptions};
+use weida_engine::adapter::{LoopKind, Place, RouteStats, Subscriptions};
 use weida_engine::{
     DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, Resent, ReservedNames, Route,
     RouteId, Topic, TopicMapping, TopicSyntax, Via,
@@ -35,7 +35,7 @@ use weida_engine::{
 
 use super::place::{EndPlaces, PlaceMark, name_hash};
 use super::second_pass::SecondPassLog;
-use crate::config::{RouteConfig, paths};
+use crate::config::{RouteConfig, graph};
 
 /// The bits of a mark that hold the origin hash.
 const ORIGIN_MASK: u64 = 0x00ff_ffff;
@@ -153,7 +153,7 @@ impl LoopGuard {
             other.sink.node.is_same_node(&config.source.node)
                 || other.source.node.is_same_node(&config.sink.node)
         });
-        let entries = paths::senders(config, all);
+        let entries = graph::senders(config, all);
         let source = EndPlaces::source(config);
         // A listener removes the marks from its clients' messages, so none returns to its route.
         let may_return = source.is_some() || config.is_from_peer() || dead_letters_of.is_some();
@@ -166,12 +166,15 @@ impl LoopGuard {
             mark: RouteMark::new(gateway_id, &config.route.id),
             max_hops: config.max_hops,
             inner_hops: usize::from(config.is_reader()),
-            is_hop: config.sink.peer_reports,
-            has_readers: config.sink.has_readers,
+            is_hop: config.sink.handover.is_to_peer(),
+            has_readers: config.sink.has_readers(),
             records_origin,
             is_two_way: config.is_two_way,
-            exchange_header: config.source.namespace_header,
-            exchange: config.sink.namespace.clone().unwrap_or_default(),
+            exchange_header: match config.source.place {
+                Place::Exchange { header, .. } => Some(header),
+                _ => None,
+            },
+            exchange: config.sink.place.exchange().unwrap_or_default().into(),
             source,
             sink,
             readers: readers
@@ -580,7 +583,7 @@ fn mesh_feeders(
     let feeder = |feeder: &RouteConfig| MeshFeeder {
         mark: RouteMark::new(gateway_id, &feeder.route.id),
         syntax: feeder.route.source_syntax,
-        exchange: feeder.source.namespace.clone().unwrap_or_default(),
+        exchange: feeder.source.place.exchange().unwrap_or_default().into(),
     };
     all.iter().filter(has_shortcut).map(feeder).collect()
 }
@@ -613,9 +616,13 @@ mod tests {
         for (config, (from, to)) in routes.iter_mut().zip([("a", "b"), ("b", "a")]) {
             let spec = Arc::make_mut(&mut config.spec);
             spec.source.node = GraphNode::Broker(from.into());
-            spec.source.namespace_header = Some("exchange");
+            let exchange = |name: &str| Place::Exchange {
+                name: name.into(),
+                header: "exchange",
+            };
+            spec.source.place = exchange("");
             spec.sink.node = GraphNode::Broker(to.into());
-            spec.sink.namespace = Some("{exchange}".into());
+            spec.sink.place = exchange("{exchange}");
         }
         let pass = |config: &RouteConfig, exchange: &str, via: Via| {
             let mut envelope = Envelope::new(Topic::new(&WEIDA, "k"), "x".into(), Instant::now());

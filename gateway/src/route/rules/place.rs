@@ -152,7 +152,7 @@ impl EndPlaces {
         matches!(config.source.node, GraphNode::Broker(_)).then(|| Self {
             protocol: protocol_bits(protocol),
             place: config.source.place.clone(),
-            has_exchanges: config.source.namespace_header.is_some(),
+            has_exchanges: config.source.place.exchange().is_some(),
             static_name: OnceLock::new(),
         })
     }
@@ -165,7 +165,7 @@ impl EndPlaces {
                 GraphNode::Broker(_) | GraphNode::Local(_) => config.sink.place.clone(),
                 GraphNode::Unknown => Place::Unknown,
             },
-            has_exchanges: config.sink.namespace.is_some(),
+            has_exchanges: config.sink.place.exchange().is_some(),
             static_name: OnceLock::new(),
         })
     }
@@ -182,7 +182,9 @@ impl EndPlaces {
             Place::Unknown => self.unknown(),
             Place::Node(name) if written.kind != NameKind::Topic => self.node(name),
             // A message keeps its topic in whichever queue it reaches.
-            Place::Topic | Place::Node(_) => self.topic(exchange, envelope.topic.as_str()),
+            Place::Topic | Place::Exchange { .. } | Place::Node(_) => {
+                self.topic(exchange, envelope.topic.as_str())
+            }
             Place::TopicHeader(name) => {
                 self.topic(exchange, envelope.headers.get(name).unwrap_or_default())
             }
@@ -199,7 +201,7 @@ impl EndPlaces {
     ) -> PlaceMark {
         match &self.place {
             Place::Unknown => self.unknown(),
-            Place::Topic | Place::TopicHeader(_) => {
+            Place::Topic | Place::Exchange { .. } | Place::TopicHeader(_) => {
                 if let Some(name) = self.static_name.get() {
                     return self.topic(exchange, name);
                 }

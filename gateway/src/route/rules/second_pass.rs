@@ -25,7 +25,7 @@ pub(super) struct SecondPassLog {
 impl SecondPassLog {
     pub(super) fn new(config: &RouteConfig) -> Self {
         Self {
-            header: config.source.loop_header,
+            header: config.source.texts.loop_header,
             logged_at: Mutex::default(),
         }
     }

@@ -129,7 +129,7 @@ async fn records_show_input_output_and_outcome() {
 
 #[tokio::test(start_paused = true)]
 async fn output_is_in_the_format_of_the_destination() {
-    #[derive(Debug)]
+    #[derive(Debug, PartialEq)]
     struct Field;
 
     impl PayloadEncoder for Field {

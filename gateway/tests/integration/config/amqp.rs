@@ -534,6 +534,7 @@ fn non_mandatory_destination_reports_possible_loss_and_rejects_on_unroutable() {
         component::<Amqp091Broker>(&config).sinks[0]
             .spec
             .sink
+            .texts
             .losses
             .len(),
         1

@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
+use weida_engine::adapter::Replies;
 use weida_engine::{AckOn, DeliveryClass};
 use weida_gateway::config::load_text;
 use weida_nats::NatsAdapter;
@@ -171,7 +172,7 @@ fn nats_requests_need_a_core_subject_or_a_destination() {
         (get, false),
     ] {
         assert_eq!(
-            assert_valid(sink(REPLY, keys, "")).routes[0].sink.ack_only,
+            assert_valid(sink(REPLY, keys, "")).routes[0].sink.replies == Replies::Never,
             ack_only,
             "{keys}"
         );

@@ -10,8 +10,8 @@ use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::Instant;
 use weida_engine::adapter::{
-    ComponentError, ComponentSpec, EndContext, GatewaySettings, GraphNode, Instance, InstanceCaps,
-    SinkCaps, SourceCaps, Task,
+    ComponentError, ComponentSpec, EndContext, Flow, GatewaySettings, GraphNode, Instance,
+    InstanceCaps, Origin, SinkCaps, SourceCaps, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty, Time};
 use weida_engine::{
@@ -90,7 +90,10 @@ impl Adapter for Lines {
         }
         SourceCaps {
             filters: vec![source.queue.clone()],
-            is_queue: true,
+            origin: Origin {
+                flow: Flow::Queue,
+                ..Origin::DEFAULT
+            },
             node: GraphNode::Broker(cx.instance().name.to_string()),
             ..SourceCaps::new(&SYNTAX)
         }

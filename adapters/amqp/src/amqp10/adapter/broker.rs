@@ -6,12 +6,13 @@ use tokio::time::Instant;
 use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
-    ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    LossPolicy, Place, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Handover, Instance,
+    InstanceCaps, LossPolicy, Place, ProbeResult, Replies, SinkCaps, SourceCaps, Spread,
+    Subscriptions, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
 use weida_engine::engine::{DeadLetterTarget, Unroutable};
-use weida_engine::{Adapter, ComponentContext, Level, LossDescription, report};
+use weida_engine::{Adapter, ComponentContext, LossDescription, report};
 use weida_net::{BrokerClient, RouteConnections, ServerPool};
 
 use super::connector::{Connector, ConnectorConfig};
@@ -87,13 +88,12 @@ impl Adapter for Amqp10Broker {
         let address = source.address.as_deref().unwrap_or_default();
         let wildcard = Wildcard::of(address).and_then(Wildcard::filter);
         let is_durable = may_be_topic(source, address) && !is_exchange(address);
-        SourceCaps {
-            filters: Vec::from_iter(wildcard.map(str::to_owned)),
-            place: place(address),
-            ordering_unit: crate::amqp10::routes::ORDERING_UNIT,
-            subscription_note: is_durable.then_some(SUBSCRIPTION_NOTE),
-            ..broker::source_caps(&cx.instance().name)
-        }
+        let mut caps = broker::source_caps(&cx.instance().name);
+        caps.filters = Vec::from_iter(wildcard.map(str::to_owned));
+        caps.place = place(address);
+        caps.origin.ordering_unit = crate::amqp10::routes::ORDERING_UNIT;
+        caps.texts.subscription_note = is_durable.then_some(SUBSCRIPTION_NOTE);
+        caps
     }
 
     fn sink_caps(
@@ -113,22 +113,27 @@ impl Adapter for Amqp10Broker {
             template: sink.topic.clone(),
             place: place(address),
             node_template: Some(crate::amqp10::routes::client::node_name(address, SUBJECT)),
-            // RabbitMQ 3 takes the subject as the routing key at an `/exchange/` address.
-            fixed_destination: !address.contains(SUBJECT) && !address.starts_with("/exchange/"),
-            ack_only: sink.reply == Some(ReplyVia::None),
-            losses: Vec::from_iter((!sink.durable).then(broker::transient_loss)),
             ..broker::sink_caps(&cx.instance().name, sink.is_durable())
         };
+        // RabbitMQ 3 takes the subject as the routing key at an `/exchange/` address.
+        if !address.contains(SUBJECT) && !address.starts_with("/exchange/") {
+            caps.spread = Spread::Fixed;
+        }
+        if sink.reply == Some(ReplyVia::None) {
+            caps.replies = Replies::Never;
+        }
+        if !sink.durable {
+            caps.texts.losses.push(broker::transient_loss());
+        }
         // RabbitMQ, whose addresses are paths, reports a message that reaches no queue.
         if sink.queue.is_none() && !address.starts_with('/') && !address.contains("::") {
-            caps.losses
+            caps.texts
+                .losses
                 .push(LossDescription::new("unrouted", UNROUTED_NOTE));
         }
         if sink.settled {
             let reason = "with `settled = true`, the broker confirms nothing";
-            caps.reliable = Support::No(reason);
-            caps.confirms = Level::Sent;
-            caps.max_ack = (Level::Sent, reason);
+            caps.handover = Handover::unconfirmed(reason);
         }
         caps
     }

@@ -11,8 +11,8 @@ use tracing::error;
 use weida_engine::access::acl::{AclPattern, Pattern as _, StoredPublish};
 use weida_engine::access::auth::{DEFAULT_MAX_SESSIONS, PrincipalKind};
 use weida_engine::adapter::{
-    ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    RouteEndSpec, SinkCaps, SourceCaps, Task,
+    ComponentError, ComponentSpec, EndContext, Exchange, Flow, GatewaySettings, Handover, Instance,
+    InstanceCaps, Receiver, RouteEndSpec, SinkCaps, SourceCaps, Task,
 };
 use weida_engine::config::{AuthMethod, Bind, Diagnostics, ListenerConfig, Section};
 use weida_engine::engine::{DeadLetterTarget, Unroutable};
@@ -120,17 +120,12 @@ impl Adapter for Amqp10Listener {
         out: &mut Diagnostics,
     ) -> SourceCaps {
         check_address(&source.address, cx.section, out);
-        SourceCaps {
-            is_queue: true,
-            ordering_unit: crate::amqp10::routes::ORDERING_UNIT,
-            has_user_names: cx
-                .instance()
-                .common
-                .auth
-                .iter()
-                .any(AuthMethod::uses_password),
-            ..SourceCaps::new(&AMQP)
-        }
+        let mut methods = cx.instance().common.auth.iter();
+        let mut caps = SourceCaps::new(&AMQP);
+        caps.origin.flow = Flow::Queue;
+        caps.origin.ordering_unit = crate::amqp10::routes::ORDERING_UNIT;
+        caps.origin.senders.has_user_names = methods.any(AuthMethod::uses_password);
+        caps
     }
 
     fn sink_caps(
@@ -139,20 +134,21 @@ impl Adapter for Amqp10Listener {
         out: &mut Diagnostics,
     ) -> SinkCaps {
         check_address(&sink.address, cx.section, out);
-        let fan_out = cx.scope.source.is_some_and(|source| source.fan_out);
         let reason = "an AMQP client only reports that it accepted a message";
-        SinkCaps {
+        let mut caps = SinkCaps {
             template: sink.topic.clone(),
-            confirms: Level::Accepted,
-            max_ack: (Level::Accepted, reason),
-            fan_out,
-            unroutable: if fan_out {
-                Unroutable::Filter
-            } else {
-                Unroutable::Retry
-            },
+            handover: Handover::at(Level::Accepted, reason),
             ..SinkCaps::new(&AMQP)
+        };
+        if cx
+            .scope
+            .source
+            .is_some_and(|source| source.origin.flow == Flow::FanOut)
+        {
+            caps.handover.receiver = Receiver::Subscribers;
+            caps.unroutable = Unroutable::Filter;
         }
+        caps
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
@@ -246,7 +242,7 @@ fn server_config(
     let egress = spec.sinks.iter().map(|end| EgressRoute {
         route: end.spec.sink_route(),
         address: end.config.address.as_str().into(),
-        fans_out: end.spec.sink.fan_out,
+        fans_out: end.spec.sink.handover.is_fan_out(),
         allows_durable: end.spec.settings.dead_letter != DeadLetterTarget::Source,
     });
     Config {

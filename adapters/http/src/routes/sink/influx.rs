@@ -53,7 +53,7 @@ impl From<PointError> for NameRejected {
 }
 
 /// The conversion of one route's messages.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct InfluxEncoder {
     measurement: Option<Template>,
     /// Sorted by key, as InfluxDB prefers them.

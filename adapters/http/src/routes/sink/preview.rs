@@ -18,7 +18,7 @@ use crate::config::broker::{BatchFormat, BrokerOptions, SinkConfig};
 use crate::routes::headers;
 
 /// Previews the requests of one route. Of a batch, it shows the part of one message.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct RequestPreview {
     method: Method,
     /// The path of the broker's URL, which may be a secret: empty, or `/***`.

@@ -76,7 +76,7 @@ impl Feed {
         self.reader = Arc::clone(reader);
         self.target.update(Arc::clone(&reader.route));
         self.copier = Copier::new(reader.route.spec());
-        self.may_match = reader.route.spec().may_read(writer);
+        self.may_match = reader.route.spec().route.may_read(&writer.route);
         self.is_removed = false;
         self.set_when_slow(self.as_direct_route(writer));
     }
@@ -126,7 +126,9 @@ impl Feed {
 
     /// Returns what a direct route from the writer's source would do with a late message.
     fn as_direct_route(&self, writer: &RouteSpec) -> WhenSlow {
-        if writer.source.needs_prompt_acks || self.reader.route.settings().spool.spills {
+        if writer.source.origin.flow.needs_prompt_acks()
+            || self.reader.route.settings().spool.spills
+        {
             WhenSlow::AsPlanned
         } else {
             WhenSlow::Wait

@@ -9,7 +9,7 @@
 //! A reader's own plan may spool a message earlier. A message is not dropped while waiting would cost
 //! no other reader anything.
 
-use weida_engine::adapter::RouteSpec;
+use weida_engine::adapter::{Flow, RouteSpec};
 use weida_engine::engine::Progress;
 
 use super::feed::{Backlog, Feed};
@@ -54,7 +54,8 @@ impl Pace<'_> {
         wants: impl Fn(&Feed) -> bool,
     ) -> bool {
         let source = &self.writer.source;
-        let can_be_slowed = source.backpressure && !source.pauses_briefly;
+        let can_be_slowed =
+            source.origin.has_backpressure() && source.origin.flow != Flow::Discards;
         let any_has_room = || {
             let mut feeds = feeds.iter();
             feeds.any(|feed| feed.backlog == Backlog::HasRoom && wants(feed))
@@ -67,7 +68,7 @@ impl Pace<'_> {
             match feed.backlog {
                 _ if feed.keeps_all() && !feed.is_lossy() => true,
                 // The messages behind this one must reach the reader's spool.
-                Backlog::Stuck => is_alone && !source.needs_prompt_acks,
+                Backlog::Stuck => is_alone && !source.origin.flow.needs_prompt_acks(),
                 Backlog::HasRoom | Backlog::Full(_) if can_be_slowed => {
                     !feed.is_lossy() || !any_has_room()
                 }

@@ -17,6 +17,7 @@ use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
+use weida_engine::adapter::Flow;
 use weida_engine::engine::{Progress, Unroutable, UnroutableBasis};
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::{
@@ -403,7 +404,7 @@ impl PathSink {
             Some(_) | None => Ok(NO_SUBSCRIBER),
         };
         let is_kept = spec.route.guarantee(message).is_kept();
-        let is_from_queue = spec.source.is_queue && !spec.source.is_temporary;
+        let is_from_queue = spec.source.origin.flow == Flow::Queue;
         let kind = match message.source_kind {
             SourceKind::AsPlanned | SourceKind::Live if is_from_queue => SourceKind::Queue,
             SourceKind::AsPlanned | SourceKind::Live => SourceKind::AsPlanned,

@@ -2,8 +2,8 @@
 //! their capabilities to the gateway.
 
 use weida_engine::adapter::{
-    ComponentSpec, EndContext, Exchange, GraphNode, Rejections, RoleKind, SinkCaps, SourceCaps,
-    Support,
+    Acks, ComponentSpec, EndContext, Exchange, Flow, GraphNode, Handover, Receiver, Rejections,
+    RoleKind, SinkCaps, SinkTexts, SourceCaps, Support,
 };
 use weida_engine::config::{Bind, Diagnostics, Location, Section};
 use weida_engine::engine::Unroutable;
@@ -79,13 +79,21 @@ pub(super) fn source_caps<R: SocketRole>(
         let detail = "a requester receives no reply when its request fails";
         losses.push(LossDescription::new("no-error-reply", detail));
     }
-    let defaults = SourceCaps::new(source.topic_separator.syntax());
+    let mut caps = SourceCaps::new(source.topic_separator.syntax());
+    caps.origin.acks = Acks::None(NO_ACKS);
+    if pattern.has_topics() {
+        let bytes = burst_bytes(cx.scope.settings);
+        caps.origin.flow = Flow::Unpaced;
+        caps.origin.buffer = (bytes / SUB_BUFFER_BYTES_PER_MESSAGE, bytes);
+    } else {
+        caps.origin.flow = Flow::Queue;
+    }
+    caps.origin.senders.has_user_names = options.plain && R::KIND == RoleKind::Listener;
+    caps.origin.unbounded_peer_latency = true;
+    caps.texts.initial_status = Some(NOT_OPEN);
+    caps.texts.losses = losses;
     SourceCaps {
         prefixes: source.topic.to_vec(),
-        acks: Support::No(NO_ACKS),
-        redelivers: Support::No(NO_ACKS),
-        backpressure: !pattern.has_topics(),
-        is_queue: !pattern.has_topics(),
         rejections: if pattern.has_topics() {
             Rejections::Lost
         } else if cx.scope.is_request {
@@ -93,18 +101,8 @@ pub(super) fn source_caps<R: SocketRole>(
         } else {
             Rejections::Unsupported
         },
-        buffer: if pattern.has_topics() {
-            let bytes = burst_bytes(cx.scope.settings);
-            (bytes / SUB_BUFFER_BYTES_PER_MESSAGE, bytes)
-        } else {
-            defaults.buffer
-        },
-        has_user_names: options.plain && R::KIND == RoleKind::Listener,
         node: graph_node(true, cx),
-        initial_status: Some(NOT_OPEN),
-        unbounded_peer_latency: true,
-        losses,
-        ..defaults
+        ..caps
     }
 }
 
@@ -118,7 +116,8 @@ pub(super) fn sink_caps<R: SocketRole>(
     let is_publisher = options.pattern.has_topics();
     sink.layout = check_common_keys(sink.frames.as_deref(), false, cx, out);
     let source = cx.scope.source;
-    let is_from_sub = source.is_some_and(|caps| !caps.is_queue && SYNTAXES.contains(caps.syntax));
+    let is_from_sub =
+        source.is_some_and(|caps| !caps.origin.flow.is_queue() && SYNTAXES.contains(caps.syntax));
     let writes_topic = sink.layout == FrameLayout::Auto && (is_publisher || is_from_sub);
     if !writes_topic && !sink.layout.has_topic() {
         section.reject(&["topic"], "a socket whose `frames` lack the topic", out);
@@ -129,20 +128,20 @@ pub(super) fn sink_caps<R: SocketRole>(
     if cx.scope.is_request && is_from_weida && is_transparent {
         losses.push(LossDescription::new("replies-only", REPLIES_ONLY));
     }
+    let mut handover = Handover::unconfirmed(NO_ACKS);
+    if is_publisher {
+        handover.receiver = Receiver::KnownSubscribers;
+        handover.spool = Support::No("ZeroMQ subscribers get a message at once or never");
+    }
     SinkCaps {
+        handover,
         template: sink.topic.clone(),
-        fan_out: is_publisher,
-        spool: if is_publisher {
-            Support::No("ZeroMQ subscribers get a message at once or never")
-        } else {
-            Support::Yes
-        },
         unroutable: if is_publisher {
             Unroutable::Filter
         } else {
             Unroutable::Retry
         },
-        reports_interest: is_publisher,
+
         names_senders: match &sink.layout {
             FrameLayout::List(frames) if frames.names_client() => Support::Yes,
             _ => {
@@ -150,10 +149,12 @@ pub(super) fn sink_caps<R: SocketRole>(
             }
         },
         node: graph_node(false, cx),
-        initial_status: Some(NOT_OPEN),
         unbounded_peer_latency: true,
-        losses,
-        ..SinkCaps::unconfirmed(sink.topic_separator.syntax(), NO_ACKS)
+        texts: SinkTexts {
+            initial_status: Some(NOT_OPEN),
+            losses,
+        },
+        ..SinkCaps::new(sink.topic_separator.syntax())
     }
 }
 
@@ -326,7 +327,7 @@ pub(super) fn check_routes<R: SocketRole>(
             // Like a broker, a weida queue or a path between routes goes with every one-way socket.
             && !matches!(found, "queue" | "subscriptions")
             && route.source.own_path.is_none()
-            && !route.sink.has_readers
+            && !route.sink.has_readers()
         {
             report!(out, error "E048" at name_location(section),
                 "`{name}` is {socket}, which needs the weida pattern {expected:?}, not {found:?}";

@@ -3,7 +3,7 @@
 use weida_engine::config::Diagnostics;
 use weida_engine::report;
 
-use super::{Edge, TopicPattern, overlap};
+use super::{Hop, TopicPattern, overlap};
 use crate::config::RouteConfig;
 
 pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
@@ -14,9 +14,9 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
     let unconditional = routes
         .iter()
         .filter(|route| !route.filters() && route.alternatives.is_empty());
-    let edges = Vec::from_iter(unconditional.map(|route| Edge::new(route, routes)));
-    for (index, later) in edges.iter().enumerate() {
-        let Some(earlier) = edges[..index].iter().find(|edge| repeats(edge, later)) else {
+    let hops = Vec::from_iter(unconditional.map(|route| Hop::new(route, routes)));
+    for (index, later) in hops.iter().enumerate() {
+        let Some(earlier) = hops[..index].iter().find(|hop| repeats(hop, later)) else {
             continue;
         };
         report!(out, warning "W024" at later.route.section.key("from"),
@@ -27,7 +27,7 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
     }
 }
 
-fn repeats(one: &Edge<'_>, other: &Edge<'_>) -> bool {
+fn repeats(one: &Hop<'_>, other: &Hop<'_>) -> bool {
     let share = |one: &[TopicPattern], other: &[TopicPattern]| {
         let is_shared = |one: &TopicPattern| other.iter().any(|other| overlap(one, other));
         one.iter().any(is_shared)
@@ -51,7 +51,6 @@ fn have_one_source(one: &RouteConfig, other: &RouteConfig) -> bool {
     let other = &other.source;
     source.node.is_same_node(&other.node)
         && source.place == other.place
-        && source.namespace == other.namespace
         && source.prefixes == other.prefixes
         && !(source.readers_compete && other.readers_compete)
         && from.section.texts("methods") == other_from.section.texts("methods")
@@ -63,6 +62,5 @@ fn have_one_destination(one: &RouteConfig, other: &RouteConfig) -> bool {
     let is_same_peer = sink.address.is_some() && sink.address == other.address;
     (is_same_peer || sink.node.is_same_node(&other.node))
         && sink.place == other.place
-        && sink.namespace == other.namespace
         && sink.node_template == other.node_template
 }

@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
-use weida_engine::adapter::{LossPolicy, OwnPath, RouteSpec, SinkCaps, SourceCaps};
+use weida_engine::adapter::{Flow, LossPolicy, OwnPath, RouteSpec, SinkCaps, SourceCaps};
 use weida_engine::engine::{
     DeadLetterTarget, Lifetime, PlanKind, RouteSettings, RouteStore as _, SpoolPlan, Unroutable,
     UnroutableBasis,
@@ -149,12 +149,11 @@ fn route(name: &str, kind: PlanKind, source_type: SourceType, buffer_messages: u
         plan: kind.plan,
         ..Route::new(name.into(), Template::identity(&WEIDA))
     };
-    let source = SourceCaps {
-        is_queue: source_type == SourceType::Queue,
-        needs_prompt_acks: source_type == SourceType::Mqtt,
-        pauses_briefly: source_type == SourceType::Mqtt,
-        backpressure: source_type != SourceType::Live,
-        ..SourceCaps::new(&WEIDA)
+    let mut source = SourceCaps::new(&WEIDA);
+    source.origin.flow = match source_type {
+        SourceType::Queue => Flow::Queue,
+        SourceType::Mqtt => Flow::Discards,
+        SourceType::Live => Flow::Unpaced,
     };
     let settings = RouteSettings {
         plan: kind.plan,
@@ -163,7 +162,7 @@ fn route(name: &str, kind: PlanKind, source_type: SourceType, buffer_messages: u
         on_unroutable: kind.on_unroutable,
         unroutable_basis: UnroutableBasis::Configured,
         lifetime: kind.lifetime,
-        source_is_queue: source.is_queue,
+        source_is_queue: source.origin.flow.is_queue(),
         acks_in_order: source_type == SourceType::Mqtt,
         can_spool: true,
         dead_letter: DeadLetterTarget::Store,

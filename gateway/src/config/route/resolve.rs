@@ -1,0 +1,329 @@
+//! Follows the edges of the [graph](super::graph), and resolves each route from those that feed it.
+
+use std::sync::Arc;
+
+use weida_engine::adapter::{
+    Acks, Deletions, Flow, Origin, OwnPath, SinkCaps, SourceCaps, Support,
+};
+use weida_engine::config::{Diagnostic, Diagnostics, Severity, Size};
+use weida_engine::engine::RouteSettings;
+use weida_engine::engine::route::ReplyPolicy;
+use weida_engine::{ColumnEvaluator, NameEvaluator, Route, RouteId, Template};
+use weida_expr::Pipeline;
+
+use super::graph::{self, Edge, Vertex};
+use super::guarantee::RouteDraft;
+use super::templates::{self, Templates};
+use super::{
+    DEAD_LETTER_SUFFIX, DeadLetterTo, OwnSource, RouteOptions, RouteScope, duplex, expressions,
+    paths,
+};
+
+/// A route with everything that follows from its own table and from the routes that feed it.
+pub(super) struct Resolved {
+    /// The route's draft, with its merged origin and its inherited keys.
+    pub(super) draft: RouteDraft,
+    /// The different origins of its messages.
+    origins: Vec<NamedOrigin>,
+    pub(super) templates: Templates,
+    pub(super) pipeline: Option<Arc<Pipeline>>,
+    /// Has no `readers` and `replies`, which need the whole graph.
+    pub(super) route: Route,
+    /// What the engine gets if memory is ample.
+    pub(super) settings: RouteSettings,
+    pub(super) dead_letter_route: Option<RouteId>,
+}
+
+/// An origin, and the name of a route that brings such messages into the gateway.
+type NamedOrigin = (RouteId, Origin);
+
+impl Vertex for Resolved {
+    fn id(&self) -> &RouteId {
+        &self.draft.id
+    }
+
+    fn source(&self) -> &SourceCaps {
+        &self.draft.source
+    }
+
+    fn sink(&self) -> &SinkCaps {
+        &self.draft.sink
+    }
+
+    fn own_source(&self) -> Option<&OwnSource> {
+        self.draft.own_source.as_ref()
+    }
+}
+
+/// Resolves the routes that have no errors, and returns them in the order of `drafts`.
+pub(super) fn all(
+    drafts: &[RouteDraft],
+    scope: RouteScope<'_>,
+    out: &mut Diagnostics,
+) -> Vec<Resolved> {
+    let mut routes = Vec::from_iter(drafts.iter().map(|_| None::<Resolved>));
+    for index in graph::upstream_first(&Vec::from_iter(drafts), &Edge::ALL) {
+        let mut draft = drafts[index].clone();
+        let is_reader =
+            |other: &RouteDraft| other.options.enabled && draft.sink.is_read_by(&other.source);
+        if draft.sink.own_path == Some(OwnPath::Published) && drafts.iter().any(is_reader) {
+            let path = draft.sink.address.as_deref().unwrap_or_default();
+            draft.sink.handover = paths::handover_to_readers(path, scope);
+        }
+        let is_feeder = |other: &&Resolved| match Edge::between(*other, &draft) {
+            Some(Edge::Path) => other.draft.options.enabled,
+            edge => edge.is_some(),
+        };
+        let feeders = Vec::from_iter(routes.iter().flatten().filter(is_feeder));
+        routes[index] = if draft.is_return {
+            let mut problems = Diagnostics::default();
+            let resolved = resolve(&draft, &feeders, scope, &mut problems);
+            duplex::report_problems(&draft.section, &problems, out);
+            resolved
+        } else {
+            resolve(&draft, &feeders, scope, out)
+        };
+    }
+    routes.into_iter().flatten().collect()
+}
+
+fn resolve(
+    own: &RouteDraft,
+    feeders: &[&Resolved],
+    scope: RouteScope<'_>,
+    out: &mut Diagnostics,
+) -> Option<Resolved> {
+    let is_durable = scope.settings.store_is_durable;
+    let writers = if Edge::to(own) == Some(Edge::Path) {
+        feeders
+    } else {
+        &[]
+    };
+    let origins = origins(own, feeders);
+    let merged = origins.iter().map(|(_, origin)| origin.clone());
+    let mut draft = with_origin(own, merged.reduce(Origin::merge)?, scope);
+    if own.is_reader() {
+        let keys = Vec::from_iter(writers.iter().map(|writer| &writer.draft.options));
+        draft.options = paths::inherit_keys(&draft, &keys, is_durable);
+    }
+    let templates = Templates::parse(&draft, out);
+    check_origins(
+        own,
+        &origins,
+        &draft.options,
+        templates.as_ref(),
+        scope,
+        out,
+    );
+    let templates = templates?;
+    let names_message = templates.topic().names_message()
+        && writers
+            .iter()
+            .all(|writer| writer.route.topic.names_message());
+    if draft.sink.deletions == Deletions::Applied && names_message {
+        draft.sink.deletions = Deletions::ByOwnName;
+    }
+    // By default, a reader takes every message that a writer does.
+    let written_limits = writers.iter().map(|writer| writer.route.max_message_bytes);
+    let default_limit =
+        written_limits.fold(scope.settings.limits.max_message_bytes.get(), usize::max);
+    let max_bytes = draft
+        .options
+        .max_message_bytes
+        .map_or(default_limit, Size::get);
+    let pipeline = expressions::compile_route(&draft, &templates, max_bytes, scope.data_dir, out);
+    let pipeline = pipeline.map(Arc::new);
+    let reads_headers = templates
+        .all(&draft)
+        .any(|(template, _)| template.uses_headers())
+        || pipeline.iter().any(|pipeline| pipeline.reads("headers"));
+    if !reads_headers {
+        templates::check_unsent_headers(&draft, out);
+    }
+    let route = route(
+        &draft,
+        writers,
+        &templates,
+        pipeline.as_ref(),
+        max_bytes,
+        out,
+    );
+    Some(Resolved {
+        settings: draft.settings(&route, is_durable),
+        dead_letter_route: dead_letter_route(&draft, writers),
+        draft,
+        origins,
+        templates,
+        pipeline,
+        route,
+    })
+}
+
+/// Returns the different origins of the messages that `route` gets from `feeders`, or else its own.
+fn origins(route: &RouteDraft, feeders: &[&Resolved]) -> Vec<NamedOrigin> {
+    let mut origins = Vec::<NamedOrigin>::new();
+    for feeder in feeders {
+        for (name, origin) in &feeder.origins {
+            let mut from = feeder.draft.clone();
+            from.source.origin = origin.clone();
+            let origin = cross_edge(&from, route);
+            if origins.iter().all(|(_, known)| *known != origin) {
+                origins.push((name.clone(), origin));
+            }
+        }
+    }
+    if origins.is_empty() {
+        origins.push((route.name.clone(), route.source.origin.clone()));
+    }
+    origins
+}
+
+/// Returns the origin that the messages of the route `from` have at the route `to`.
+fn cross_edge(from: &RouteDraft, to: &RouteDraft) -> Origin {
+    if to.is_reader() {
+        return paths::origin_at_readers(from);
+    }
+    // A queue, a reply and a dead letter are sources in their own right.
+    let mut origin = Origin {
+        senders: from.senders(),
+        ..to.source.origin.clone()
+    };
+    if to.carries_replies() {
+        origin.flow = match from.source.origin.flow {
+            flow if flow.can_wait() => flow,
+            _ => Flow::Impatient,
+        };
+    }
+    origin
+}
+
+/// Returns `route` as it is if its messages have this `origin`.
+fn with_origin(route: &RouteDraft, origin: Origin, scope: RouteScope<'_>) -> RouteDraft {
+    let mut draft = route.clone();
+    draft.source.origin = origin;
+    match draft.source.origin.flow {
+        Flow::Ticks(_) => {
+            draft.sink.handover.spool = Support::No("the next tick replaces one that was not sent");
+            if draft.is_reader() {
+                // A reader that kept a tick waiting would make the next ones expire for all readers.
+                draft.source.origin.acks =
+                    Acks::None("a timer does not wait for the readers of its ticks");
+            }
+        }
+        // A destination may treat the messages of a fan-out differently. It has reported its errors.
+        Flow::FanOut if draft.is_reader() && !draft.sends_requests && !draft.sink.has_readers() => {
+            let mut end = scope.of_end(route.id.as_str());
+            end.source = Some(&draft.source);
+            draft.sink = draft
+                .to
+                .sink_caps(scope.instances, end, &mut Diagnostics::default());
+        }
+        _ => {}
+    }
+    draft
+}
+
+/// Checks `route` like a direct route from each of its `origins`. A problem that all of them have is
+/// reported as it is, and an error that only some have as a warning.
+fn check_origins(
+    route: &RouteDraft,
+    origins: &[NamedOrigin],
+    inherited: &RouteOptions,
+    templates: Option<&Templates>,
+    scope: RouteScope<'_>,
+    out: &mut Diagnostics,
+) {
+    let check = |draft: &RouteDraft| {
+        let mut problems = Diagnostics::default();
+        draft.check(scope.settings.store_is_durable, &mut problems);
+        if let Some(templates) = templates {
+            templates.check_senders(draft, &mut problems);
+            expressions::check_withheld_headers(draft, templates, &mut problems);
+        }
+        problems
+    };
+    let has = |problems: &Diagnostics, wanted: &Diagnostic| {
+        let mut problems = problems.iter();
+        problems.any(|found| found.code == wanted.code && found.path == wanted.path)
+    };
+    let check_origin = |(_, origin): &NamedOrigin| {
+        let mut draft = with_origin(route, origin.clone(), scope);
+        let mut problems = check(&draft);
+        if !problems.is_empty() && draft.options != *inherited {
+            // A writer's key may solve a problem. It has been checked at that writer.
+            draft.options = inherited.clone();
+            let remaining = check(&draft);
+            problems.retain(|problem| has(&remaining, problem));
+        }
+        problems
+    };
+    let cases = Vec::from_iter(origins.iter().map(check_origin));
+    let is_common = |problem: &Diagnostic| cases.iter().all(|case| has(case, problem));
+    for ((name, _), case) in origins.iter().zip(&cases) {
+        for error in case
+            .iter()
+            .filter(|problem| problem.severity == Severity::Error)
+        {
+            if !is_common(error) {
+                let message = format!("for the messages of the route `{name}`: {}", error.message);
+                out.warn_instead(error, "W032", message);
+            }
+        }
+    }
+    let mut common = cases[0].clone();
+    common.retain(is_common);
+    out.extend(common);
+}
+
+fn route(
+    draft: &RouteDraft,
+    writers: &[&Resolved],
+    templates: &Templates,
+    pipeline: Option<&Arc<Pipeline>>,
+    max_message_bytes: usize,
+    out: &mut Diagnostics,
+) -> Route {
+    let options = &draft.options;
+    let mut in_destination = templates.of_destination().flat_map(Template::expressions);
+    let name_evaluator = in_destination.next().and(pipeline).cloned();
+    let column_evaluator = draft.sink.columns.first().and(pipeline).cloned();
+    let has_clients =
+        draft.is_from_listener() || writers.iter().any(|writer| writer.route.add_client_headers);
+    let is_to_weida = draft.to.adapter.end_key.is_some();
+    Route {
+        id: draft.id.clone(),
+        name: draft.name.clone(),
+        is_request: draft.is_request,
+        plan: draft.one_way().plan(),
+        request_delivery: draft.delivery(),
+        ack_on: draft.ack_on(),
+        source_syntax: draft.source.syntax,
+        filters: draft.source.filters.clone(),
+        topic: templates.topic().clone(),
+        name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
+        response_evaluator: expressions::compile_outcome(draft, out),
+        column_evaluator: column_evaluator.map(|pipeline| pipeline as Arc<dyn ColumnEvaluator>),
+        topic_mapping: options.topic_mapping,
+        add_client_headers: options
+            .add_client_headers
+            .unwrap_or(is_to_weida && has_clients),
+        retain: options.retain,
+        max_message_bytes,
+        timeout: draft.timeout(),
+        readers: Vec::new(),
+        replies: ReplyPolicy::default(),
+        losses: draft.losses(),
+    }
+}
+
+/// Returns the route that carries the dead letters of `draft` to a destination, if any. A reader
+/// without a `dead_letter.to` uses that of its only writer.
+fn dead_letter_route(draft: &RouteDraft, writers: &[&Resolved]) -> Option<RouteId> {
+    if draft.dead_letter_to() == DeadLetterTo::Route {
+        return Some(RouteId::new(&format!("{}{DEAD_LETTER_SUFFIX}", draft.id)));
+    }
+    if !draft.is_reader() || draft.section.has("dead_letter.to") {
+        return None;
+    }
+    paths::agreed(writers, |writer| writer.dead_letter_route.clone())
+}
