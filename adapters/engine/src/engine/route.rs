@@ -71,6 +71,8 @@ pub struct Route {
     /// The routes that read the path to which this one writes, if a listener has to check the names
     /// that they give to its clients' messages.
     pub readers: Vec<Self>,
+    /// The listeners whose topics are the paths of requests, if the route also gets other messages.
+    pub path_listeners: Option<Vec<Arc<str>>>,
     /// The reply addresses that requesters may choose.
     pub replies: ReplyPolicy,
     /// The ways in which this configuration can lose messages, for display.
@@ -182,6 +184,7 @@ impl Route {
             max_message_bytes: 1 << 20,
             timeout: None,
             readers: Vec::new(),
+            path_listeners: None,
             replies: ReplyPolicy::default(),
             losses: Vec::new(),
         }
@@ -426,9 +429,9 @@ impl Route {
         let filter = filter.unwrap_or(last);
         let syntax = syntax.unbounded();
         // Requests and other messages can share a weida path.
-        let session = envelope.session.as_deref();
+        let sender = self.path_listeners.as_ref().zip(envelope.session.as_ref());
         let captures = Captures::new(&syntax, &filter, &name)
-            .may_be_path(session.is_none_or(|session| session.adapter == "http"))
+            .may_be_path(sender.is_none_or(|(paths, session)| paths.contains(&session.listener)))
             .headers(&envelope.headers)
             .values(&envelope.name_values)
             .user(envelope.login());

@@ -7,6 +7,7 @@ use weida_engine::adapter::{GraphNode, HeaderChanges, LossPolicy, RouteSpec};
 use weida_engine::{DeliveryClass, Route, RouteId, Template};
 
 use super::budget::Budget;
+use super::graph::Edge;
 use super::resolve::Resolved;
 use super::settings::MAX_PENDING_REPLIES;
 use super::{OwnSource, RouteConfig, RouteScope, calls, ends, graph, otherwise, replies};
@@ -42,6 +43,7 @@ impl<'a> Planner<'a> {
         let spec = RouteSpec {
             route: Route {
                 readers: self.readers_for_listener(resolved),
+                path_listeners: self.path_listeners(resolved),
                 replies: replies::policy(draft, self.routes),
                 ..resolved.route.clone()
             },
@@ -123,6 +125,20 @@ impl<'a> Planner<'a> {
         };
         let writers = self.routes.iter().filter(is_reversed);
         writers.map(|writer| writer.draft.id.clone()).collect()
+    }
+
+    /// Returns [`Route::path_listeners`].
+    fn path_listeners(&self, route: &Resolved) -> Option<Vec<Arc<str>>> {
+        let has_paths = |route: &&Resolved| route.draft.source.origin.senders.http.is_some();
+        let entries = graph::roots(route, self.routes, &Edge::ALL, |_| true);
+        if !has_paths(&route) || entries.iter().all(has_paths) {
+            return None;
+        }
+        let listeners = entries
+            .into_iter()
+            .filter(has_paths)
+            .flat_map(|entry| &entry.draft.from);
+        Some(listeners.map(|from| Arc::clone(&from.instance)).collect())
     }
 
     /// Returns [`Route::readers`]. With them, a listener can refuse a denied name as it does for a

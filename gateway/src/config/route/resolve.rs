@@ -27,7 +27,7 @@ pub(super) struct Resolved {
     origins: Vec<NamedOrigin>,
     pub(super) templates: Templates,
     pub(super) pipeline: Option<Arc<Pipeline>>,
-    /// Has no `readers` and `replies`, which need the whole graph.
+    /// Lacks the fields that need the whole graph, which [`plan`](super::plan) provides.
     pub(super) route: Route,
     /// What the engine gets if memory is ample.
     pub(super) settings: RouteSettings,
@@ -311,6 +311,7 @@ fn route(
         max_message_bytes,
         timeout: draft.timeout(),
         readers: Vec::new(),
+        path_listeners: None,
         replies: ReplyPolicy::default(),
         losses: draft.losses(),
     }
