@@ -47,7 +47,7 @@ use tracing::error;
 
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
-pub use self::guarantee::UnroutableBasis;
+pub use self::guarantee::{Policy, UnroutableBasis};
 #[cfg(feature = "test-util")]
 pub use self::plan_kind::PlanKind;
 pub use self::rate::Rate;

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use weida_engine::message::envelope::{ClaimsRow, SessionRef, SessionRow, Trace};
 use weida_engine::store::{StoreClock, record};
 use weida_engine::{
-    Envelope, GatewayId, Headers, MessageId, Original, Principal, SourceKind, SourceMode,
-    StoreError, Topic, TopicSyntax, Via,
+    Envelope, GatewayId, Headers, MessageId, Original, Principal, PriorGuarantee, SourceKind,
+    SourceMode, StoreError, Topic, TopicSyntax, Via,
 };
 
 use super::clock::provisional_mark;
@@ -115,27 +115,53 @@ enum SourceRow {
     Live,
     Queue,
     Log,
+    /// A message with a [`PriorGuarantee`]: `resends` and `may_be_discarded`.
+    ThroughPath(KindRow, bool, bool),
+}
+
+/// The stored form of a [`SourceKind`].
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
+enum KindRow {
+    AsPlanned,
+    Live,
+    Queue,
+    Log,
 }
 
 impl SourceRow {
     const fn of(envelope: &Envelope) -> Self {
-        match (envelope.source_mode, envelope.source_kind) {
+        let (plain, kind) = match envelope.source_kind {
+            SourceKind::AsPlanned => (Self::AsPlanned, KindRow::AsPlanned),
+            SourceKind::Live => (Self::Live, KindRow::Live),
+            SourceKind::Queue => (Self::Queue, KindRow::Queue),
+            SourceKind::Log => (Self::Log, KindRow::Log),
+        };
+        match (envelope.source_mode, envelope.prior_guarantee) {
             (SourceMode::Unacknowledged, _) => Self::Unacknowledged,
-            (_, SourceKind::AsPlanned) => Self::AsPlanned,
-            (_, SourceKind::Live) => Self::Live,
-            (_, SourceKind::Queue) => Self::Queue,
-            (_, SourceKind::Log) => Self::Log,
+            (_, Some(prior)) => Self::ThroughPath(kind, prior.resends, prior.may_be_discarded),
+            (_, None) => plain,
         }
     }
 
     /// A row remains until its message is delivered, so the store is a source that redelivers.
     const fn facts(self) -> (SourceMode, SourceKind) {
+        let kind = match self {
+            Self::Unacknowledged => return (SourceMode::Unacknowledged, SourceKind::AsPlanned),
+            Self::AsPlanned | Self::ThroughPath(KindRow::AsPlanned, ..) => SourceKind::AsPlanned,
+            Self::Live | Self::ThroughPath(KindRow::Live, ..) => SourceKind::Live,
+            Self::Queue | Self::ThroughPath(KindRow::Queue, ..) => SourceKind::Queue,
+            Self::Log | Self::ThroughPath(KindRow::Log, ..) => SourceKind::Log,
+        };
+        (SourceMode::Redelivers, kind)
+    }
+
+    const fn prior_guarantee(self) -> Option<PriorGuarantee> {
         match self {
-            Self::Unacknowledged => (SourceMode::Unacknowledged, SourceKind::AsPlanned),
-            Self::AsPlanned => (SourceMode::Redelivers, SourceKind::AsPlanned),
-            Self::Live => (SourceMode::Redelivers, SourceKind::Live),
-            Self::Queue => (SourceMode::Redelivers, SourceKind::Queue),
-            Self::Log => (SourceMode::Redelivers, SourceKind::Log),
+            Self::ThroughPath(_, resends, may_be_discarded) => Some(PriorGuarantee {
+                resends,
+                may_be_discarded,
+            }),
+            Self::AsPlanned | Self::Unacknowledged | Self::Live | Self::Queue | Self::Log => None,
         }
     }
 }
@@ -290,6 +316,7 @@ impl<'a> MessageRow<'a> {
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
             source_mode,
             source_kind,
+            prior_guarantee: self.source.prior_guarantee(),
             ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
         };
         let age = clock.age(self.received_at, clock.started_at());
@@ -421,6 +448,10 @@ mod tests {
         before.name_values.push("json.site", "7").unwrap();
         before.is_part = true;
         before.source_kind = SourceKind::Live;
+        before.prior_guarantee = Some(PriorGuarantee {
+            resends: true,
+            may_be_discarded: false,
+        });
         before.arrival = NonZeroU64::new(5);
         before.change(|envelope| envelope.payload = "new".into());
         let store = crate::storage::tests::FaultyStore::new().store();
@@ -453,5 +484,6 @@ mod tests {
         assert_eq!(after.arrival, before.arrival);
         assert!(after.is_part && after.source_kind == SourceKind::Live);
         assert!(after.source_mode.redelivers());
+        assert_eq!(after.prior_guarantee, before.prior_guarantee);
     }
 }

@@ -8,8 +8,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::settings::{RouteSettings, Unroutable};
-use crate::message::envelope::{SourceKind, SourceMode};
+use super::settings::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
+use crate::message::envelope::{Envelope, PriorGuarantee, SourceKind, SourceMode};
 
 /// What a route does so that a message arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +27,14 @@ pub enum Guarantee {
 }
 
 impl Guarantee {
+    const fn at_least(self, prior: Option<PriorGuarantee>) -> Self {
+        match prior {
+            Some(PriorGuarantee { resends: true, .. }) => Self::AtLeastOnce,
+            Some(_) if !self.is_kept() => Self::UntilSent,
+            Some(_) | None => self,
+        }
+    }
+
     /// Returns whether a message that may have arrived is sent again.
     #[must_use]
     pub const fn resends(self) -> bool {
@@ -78,6 +86,13 @@ impl DeliveryPlan {
             (Redelivers | Waits | Adopted, Self::UntilSent(_)) => Guarantee::UntilSent,
             (Redelivers | Waits | Adopted, Self::AtMostOnce) => Guarantee::AtMostOnce,
         }
+    }
+
+    /// Returns the guarantee of a one-way message that a sink has received.
+    #[must_use]
+    pub const fn guarantee_of(self, envelope: &Envelope) -> Guarantee {
+        self.guarantee(envelope.source_mode)
+            .at_least(envelope.prior_guarantee)
     }
 
     /// Returns the mode that a one-way message has once it has entered the route. It stays adopted
@@ -163,8 +178,107 @@ pub enum UnroutableBasis {
     Readers,
 }
 
+/// What a route does for a message, and with one that it cannot deliver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Policy {
+    /// See [`RouteSettings::plan`].
+    pub plan: DeliveryPlan,
+    /// See [`RouteSettings::on_unroutable`].
+    pub on_unroutable: Unroutable,
+    /// See [`RouteSettings::unroutable_basis`].
+    pub unroutable_basis: UnroutableBasis,
+    /// See [`RouteSettings::dead_letter`].
+    pub dead_letter: DeadLetterTarget,
+}
+
 impl RouteSettings {
+    /// Returns the guarantee of a one-way message.
+    #[must_use]
+    pub fn guarantee(&self, envelope: &Envelope) -> Guarantee {
+        let planned = self.plan.guarantee(envelope.source_mode);
+        planned.at_least(self.honour(envelope.prior_guarantee))
+    }
+
+    /// Returns as much of a prior guarantee as the route's own keys and its destination allow.
+    #[must_use]
+    pub fn honour(&self, prior: Option<PriorGuarantee>) -> Option<PriorGuarantee> {
+        let mut prior = prior?;
+        let best = self.own_policy?.plan.best();
+        prior.resends &= best.resends();
+        best.is_kept().then_some(prior)
+    }
+
+    /// Returns whether the route keeps a message whatever the current writers of its path say.
+    pub(crate) fn is_protected(&self, envelope: &Envelope) -> bool {
+        self.honour(envelope.prior_guarantee).is_some()
+    }
+
+    /// Returns whether a message is a tick, which the next one replaces.
+    pub(crate) fn is_tick(&self, envelope: &Envelope) -> bool {
+        self.tick_period.is_some() && !self.is_protected(envelope)
+    }
+
+    /// Returns the guarantee that this route passes to the readers of its path with a message.
+    #[must_use]
+    pub fn guarantee_for_readers(&self, envelope: &Envelope) -> Option<PriorGuarantee> {
+        let guarantee = self.guarantee(envelope);
+        let may_drop = matches!(self.overflow, Overflow::DropNewest | Overflow::DropOldest);
+        let is_expendable = self.is_tick(envelope) || (may_drop && !self.is_protected(envelope));
+        if is_expendable || !guarantee.is_kept() {
+            return None;
+        }
+        let policy = self.policy_for(envelope);
+        let drops_unroutable = policy.unroutable_basis == UnroutableBasis::Configured
+            && policy.on_unroutable == Unroutable::Drop;
+        Some(PriorGuarantee {
+            resends: guarantee.resends(),
+            may_be_discarded: drops_unroutable || policy.dead_letter == DeadLetterTarget::Discard,
+        })
+    }
+
+    /// Returns the policy that the route has with its current writers.
+    #[must_use]
+    pub const fn policy(&self) -> Policy {
+        Policy {
+            plan: self.plan,
+            on_unroutable: self.on_unroutable,
+            unroutable_basis: self.unroutable_basis,
+            dead_letter: self.dead_letter,
+        }
+    }
+
+    /// Like [`policy`](Self::policy), but one writer's keys do not discard the message of another.
+    #[must_use]
+    pub fn policy_for(&self, envelope: &Envelope) -> Policy {
+        let mut policy = self.policy();
+        if let Some((prior, own)) = self.honour(envelope.prior_guarantee).zip(self.own_policy)
+            && !prior.may_be_discarded
+        {
+            if policy.dead_letter == DeadLetterTarget::Discard {
+                policy.dead_letter = own.dead_letter;
+            }
+            let is_discarded = match policy.on_unroutable {
+                Unroutable::Drop => true,
+                Unroutable::Filter => prior.resends,
+                Unroutable::Retry | Unroutable::DeadLetter => false,
+            };
+            if is_discarded {
+                policy.on_unroutable = own.on_unroutable;
+                policy.unroutable_basis = own.unroutable_basis;
+            }
+        }
+        policy
+    }
+
     /// Returns what happens to a message that nothing reads.
+    #[must_use]
+    pub fn unroutable(&self, envelope: &Envelope) -> Unroutable {
+        self.policy_for(envelope).unroutable(envelope.source_kind)
+    }
+}
+
+impl Policy {
+    /// Returns what happens to a message from this kind of source that nothing reads.
     #[must_use]
     pub const fn unroutable(&self, kind: SourceKind) -> Unroutable {
         use SourceKind::{AsPlanned, Live, Log, Queue};

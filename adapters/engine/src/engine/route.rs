@@ -235,7 +235,7 @@ impl Route {
         if self.expects_reply(envelope) {
             Guarantee::Request
         } else {
-            self.plan.guarantee(envelope.source_mode)
+            self.plan.guarantee_of(envelope)
         }
     }
 

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::guarantee::{DeliveryPlan, Guarantee, Keeps, UnroutableBasis};
+use super::guarantee::{DeliveryPlan, Guarantee, Keeps, Policy, UnroutableBasis};
 use super::rate::Rate;
 use crate::message::envelope::Envelope;
 
@@ -27,6 +27,9 @@ pub struct RouteSettings {
     pub requests: Option<RequestSettings>,
     /// The guarantees of one-way messages.
     pub plan: DeliveryPlan,
+    /// For a reader of a published path, what its own keys and its destination alone would give. This
+    /// limits a message's [`prior_guarantee`](Envelope::prior_guarantee).
+    pub own_policy: Option<Policy>,
     /// Whether messages wait safely at the source while the route takes none.
     pub source_is_queue: bool,
     /// The maximum number of messages in memory, besides those in flight.
@@ -105,6 +108,7 @@ impl Default for RouteSettings {
         Self {
             requests: None,
             plan: DeliveryPlan::AtLeastOnce(Keeps::Acknowledged),
+            own_policy: None,
             source_is_queue: false,
             buffer_messages: 4096,
             buffer_bytes: 16 << 20,
@@ -152,15 +156,14 @@ impl RouteSettings {
         self.spool.write_bytes(self.buffer_bytes)
     }
 
-    /// Returns the guarantee of a one-way message.
-    #[must_use]
-    pub const fn guarantee(&self, envelope: &Envelope) -> Guarantee {
-        self.plan.guarantee(envelope.source_mode)
-    }
-
     /// Returns the end of the route's [`Lifetime`] for a message.
     pub(crate) fn timeout_at(&self, envelope: &Envelope) -> Option<Instant> {
-        let lifetime = match (self.lifetime, self.tick_period) {
+        let tick_period = if self.is_tick(envelope) {
+            self.tick_period
+        } else {
+            None
+        };
+        let lifetime = match (self.lifetime, tick_period) {
             (Lifetime::Timeout(timeout), Some(period)) => timeout.min(period),
             (Lifetime::Timeout(limit), None) | (_, Some(limit)) => limit,
             (Lifetime::Unlimited, None) => return None,

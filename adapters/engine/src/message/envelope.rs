@@ -24,7 +24,7 @@ pub use self::deletion::Deletions;
 pub use self::original::{Original, OriginalParts};
 pub use self::sample::Sample;
 pub use self::session_row::SessionRow;
-pub use self::source::{SourceKind, SourceMode};
+pub use self::source::{PriorGuarantee, SourceKind, SourceMode};
 use crate::message::headers::Headers;
 use crate::message::id::MessageId;
 use crate::message::limits;
@@ -74,6 +74,8 @@ pub struct Envelope {
     pub source_mode: SourceMode,
     /// The kind of source, where the route's plan does not know it.
     pub source_kind: SourceKind,
+    /// Set if the message came through a path, and must outlast a change of its writers.
+    pub prior_guarantee: Option<PriorGuarantee>,
     /// Whether this is a request whose source forwards [`Reply::more`](crate::Reply::more).
     pub accepts_several_replies: bool,
     /// Whether the message is on a request route although its sender expects no reply. A sink sends
@@ -114,6 +116,7 @@ impl Envelope {
             dead_letter: None,
             source_mode: SourceMode::Waits,
             source_kind: SourceKind::AsPlanned,
+            prior_guarantee: None,
             accepts_several_replies: false,
             is_one_way: false,
             is_part: false,

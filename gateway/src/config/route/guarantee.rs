@@ -135,7 +135,7 @@ impl RouteDraft {
     }
 
     /// Returns whether the file has a key that no at-least-once route may have.
-    fn has_lossy_option(&self) -> bool {
+    pub(super) fn has_lossy_option(&self) -> bool {
         matches!(
             self.options.overflow,
             Some(Overflow::DropNewest | Overflow::DropOldest)

@@ -149,7 +149,7 @@ fn resolve(
         out,
     );
     Some(Resolved {
-        settings: draft.settings(&route, is_durable),
+        settings: draft.settings(&route, own.own_policy(), is_durable),
         dead_letter_route: dead_letter_route(&draft, writers),
         draft,
         origins,

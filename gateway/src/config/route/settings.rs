@@ -5,9 +5,10 @@ use std::time::Duration;
 use weida_engine::adapter::{DeadLetterOverflow, Replies, SinkOrder, Spread};
 use weida_engine::config::{Count, Size};
 use weida_engine::engine::{
-    DeadLetterTarget, DedupSettings, Lifetime, Rate, ReportSettings, RequestSettings, RouteSettings,
+    DeadLetterTarget, DedupSettings, Lifetime, Policy, Rate, ReportSettings, RequestSettings,
+    RouteSettings,
 };
-use weida_engine::{DeliveryClass, RetainPolicy, Route};
+use weida_engine::{DeliveryClass, DeliveryPlan, RetainPolicy, Route};
 
 use super::guarantee::RouteDraft;
 use super::{DeadLetterBounds, DeadLetterTo, RateLimit};
@@ -39,6 +40,21 @@ impl RouteDraft {
         }
     }
 
+    /// Returns [`RouteSettings::own_policy`]. The draft must have nothing from the path's writers.
+    pub(super) fn own_policy(&self) -> Option<Policy> {
+        let one_way = self.one_way();
+        self.is_reader().then(|| Policy {
+            plan: if self.has_lossy_option() {
+                DeliveryPlan::AtMostOnce
+            } else {
+                one_way.plan()
+            },
+            on_unroutable: one_way.on_unroutable(),
+            unroutable_basis: self.unroutable_basis(),
+            dead_letter: one_way.dead_letter_target(),
+        })
+    }
+
     fn attempt_timeout(&self) -> Duration {
         let configured = self.options.attempt_timeout;
         configured.map_or(self.sink.attempt_timeout, |timeout| timeout.get())
@@ -61,13 +77,19 @@ impl RouteDraft {
     }
 
     /// Returns the engine's settings, except those that depend on the open store and on other routes.
-    pub(super) fn settings(&self, route: &Route, store_is_durable: bool) -> RouteSettings {
+    pub(super) fn settings(
+        &self,
+        route: &Route,
+        own_policy: Option<Policy>,
+        store_is_durable: bool,
+    ) -> RouteSettings {
         let options = &self.options;
         let one_way = self.one_way();
         let retry = options.retry;
         RouteSettings {
             requests: self.request_settings(route),
             plan: route.plan,
+            own_policy,
             source_is_queue: self.source.origin.flow.is_queue(),
             buffer_messages: options
                 .buffer

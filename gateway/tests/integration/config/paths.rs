@@ -1,8 +1,9 @@
 //! The plans of routes that meet at a path.
 
+use tokio::time::Instant;
 use weida_engine::DeliveryClass::{AtLeastOnce, AtMostOnce};
 use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
-use weida_engine::{RouteId, SourceKind};
+use weida_engine::{Envelope, Guarantee, PriorGuarantee, RouteId, SourceKind, Topic};
 
 use crate::common::config::{assert_valid, codes, load_with, repository_path};
 
@@ -101,6 +102,43 @@ fn second_writer_weakens_no_key_of_the_first() {
 }
 
 #[test]
+fn writers_cannot_lower_the_guarantee_of_a_stored_message() {
+    let mut stored = Envelope::new(Topic::default(), "x".into(), Instant::now());
+    stored.prior_guarantee = Some(PriorGuarantee {
+        resends: true,
+        may_be_discarded: false,
+    });
+    for (source, keys) in [
+        ("every = '1s'", ""),
+        (SUBJECT, "overflow = 'drop-oldest'"),
+        (A, "delivery = 'at-most-once'"),
+        (QUEUE, "on_unroutable = 'drop'\ndead_letter.to = 'discard'"),
+    ] {
+        let text = with_routes(&[(READ, TO_B), (source, WRITE)]) + keys;
+        let (config, _) = load_with(&text, &[]).expect("at most warnings");
+        let reader = &config.routes[0].settings;
+        assert_eq!(
+            reader.guarantee(&stored),
+            Guarantee::AtLeastOnce,
+            "{source}"
+        );
+        assert_eq!(
+            reader.policy_for(&stored).dead_letter,
+            DeadLetterTarget::Store,
+            "{source}"
+        );
+        assert_eq!(reader.unroutable(&stored), Unroutable::Filter, "{source}");
+    }
+    let text = with_routes(&[(A, WRITE), (READ, TO_B)]) + "delivery = 'at-most-once'";
+    let reader = &assert_valid(load_with(&text, &[])).routes[1].settings;
+    assert_eq!(
+        reader.guarantee(&stored),
+        Guarantee::AtMostOnce,
+        "its own key can"
+    );
+}
+
+#[test]
 fn dead_letters_and_size_limit_cover_both_routes() {
     let text = with_routes(&[(READ, TO_B), (QUEUE, WRITE)]);
     let text = text.replace("'r0'", "'r0'\nmax_message_bytes = '4MiB'");
@@ -135,7 +173,7 @@ fn message_that_no_reader_matches_waits_only_where_a_peer_may_subscribe() {
         let text = with_routes(&[(READ, TO_B), (source, WRITE)]) + rest;
         let (config, _) = load_with(&text, &[]).expect("at most warnings");
         assert_eq!(
-            config.routes[1].settings.unroutable(kind),
+            config.routes[1].settings.policy().unroutable(kind),
             expected,
             "{source} {rest}"
         );

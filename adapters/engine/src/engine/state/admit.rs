@@ -389,6 +389,7 @@ impl RouteCore {
             // An at-most-once message does not wait for the spool.
             _ if !applicant.exceeds_share && self.has_capacity(applicant.size) => Admission::Queue,
             Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
+            _ if self.settings.is_protected(&applicant.message.envelope) => Admission::Wait,
             Overflow::DropOldest => Admission::Displace(applicant.size),
             Overflow::DropNewest => Admission::Finish(Outcome::Dropped(DropCause::QueueFull)),
         }
@@ -537,6 +538,9 @@ impl RouteCore {
             let Some((_, index)) = waiting.chain(self.ready.oldest()).min() else {
                 break;
             };
+            if self.settings.is_protected(&self.entries[index].envelope) {
+                break;
+            }
             self.dequeue(index, now);
             self.finish(index, Outcome::Dropped(DropCause::QueueFull), now);
         }

@@ -384,7 +384,7 @@ impl RouteCore {
                 outcome = Outcome::Dropped(DropCause::Shutdown);
             }
             let has_failed = is_returned || matches!(outcome, Outcome::Indeterminate);
-            let counted = if has_failed && self.settings.tick_period.is_some() {
+            let counted = if has_failed && self.settings.is_tick(&entry.envelope) {
                 &Outcome::Expired
             } else if is_returned {
                 &Outcome::Unavailable

@@ -249,10 +249,16 @@ impl RouteCore {
                 .min();
             Arc::make_mut(&mut envelope).deliver_by = earliest;
         }
+        // The sink does not know the route's own keys.
+        let prior = self.settings.honour(envelope.prior_guarantee);
+        if prior != envelope.prior_guarantee {
+            Arc::make_mut(&mut envelope).prior_guarantee = prior;
+        }
         // A tick expires only while it waits. Its call may take longer than the period.
-        let deadline = match self.settings.tick_period {
-            Some(_) => entry.envelope.deadline(),
-            None => entry.deadline(),
+        let deadline = if self.settings.is_tick(&envelope) {
+            entry.envelope.deadline()
+        } else {
+            entry.deadline()
         };
         Delivery {
             id: DeliveryId { serial, index },

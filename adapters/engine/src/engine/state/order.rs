@@ -110,7 +110,9 @@ impl RouteCore {
 
     /// Appends an entry that is being sent to the list of its key.
     pub(super) fn link(&mut self, index: usize) {
-        if !self.settings.plan.best().resends()
+        let resends =
+            self.settings.plan.best().resends() || self.entries[index].guarantee.resends();
+        if !resends
             || self.entries[index].is_request()
             || !self.has_ordered_destination()
             || self.is_one_in_flight_per_key()

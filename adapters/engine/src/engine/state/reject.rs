@@ -48,7 +48,7 @@ impl RouteCore {
         // A replayed message has no broker that could keep it.
         let is_at_broker = |(id, _): (usize, _)| !self.sources[id].options.replay;
         let can_return = entry.row == Row::None && entry.source.is_some_and(is_at_broker);
-        match self.settings.dead_letter {
+        match self.settings.policy_for(&entry.envelope).dead_letter {
             DeadLetterTarget::Source if can_return => {
                 let outcome = Outcome::DeadLettered(cause);
                 self.acknowledge(index, AckAction::Reject, outcome.clone(), now);

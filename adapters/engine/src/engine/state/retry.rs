@@ -111,7 +111,7 @@ impl RouteCore {
         let is_spooled =
             entry.row != Row::None && !entry.has_incidental_row && kind != SourceKind::Live;
         let must_deliver = (is_spooled || entry.retried) && entry.guarantee.resends();
-        match self.settings.unroutable(kind) {
+        match self.settings.unroutable(&entry.envelope) {
             Unroutable::Retry => self.retry(index, Some((WaitCause::NoSubscriber, reason)), now),
             Unroutable::Filter if must_deliver => {
                 self.retry(index, Some((WaitCause::NoSubscriber, reason)), now);

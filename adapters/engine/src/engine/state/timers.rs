@@ -170,7 +170,10 @@ impl RouteCore {
     }
 
     fn is_expired(&self, entry: &Entry, now: Instant) -> bool {
-        let is_timed_out = |timeout| self.clock.elapsed - entry.clock >= timeout;
+        // Without the key, the timeout comes from writers that accept losses.
+        let has_timeout = matches!(self.settings.lifetime, Lifetime::Timeout(_))
+            || !self.settings.is_protected(&entry.envelope);
+        let is_timed_out = |timeout| has_timeout && self.clock.elapsed - entry.clock >= timeout;
         entry.state == State::Queued
             && (entry.deadline().is_some_and(|at| at <= now)
                 || (entry.may_be_removed() && self.settings.timeout.is_some_and(is_timed_out)))
@@ -186,7 +189,7 @@ impl RouteCore {
         let is_forgotten = matches!(self.settings.lifetime, Lifetime::ShortUnless(_))
             && self.entries[index].guarantee == Guarantee::BestEffort
             && self.entries[index].deadline().is_some_and(|at| at <= now);
-        if envelope.is_expired(now) || is_forgotten || self.settings.tick_period.is_some() {
+        if envelope.is_expired(now) || is_forgotten || self.settings.is_tick(envelope) {
             self.finish(index, Outcome::Expired, now);
         } else {
             let reason = if self.entries[index].was_unconfirmed {

@@ -47,3 +47,15 @@ pub enum SourceKind {
     /// A stream or a Kafka topic, which keeps a message that is acknowledged.
     Log,
 }
+
+/// The guarantee under which a message entered a route that reads a path.
+///
+/// The plan of that route follows the path's writers, which may change while the message is stored.
+/// Only the route's [own keys](crate::engine::RouteSettings::own_policy) lower this guarantee.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PriorGuarantee {
+    /// Whether the message is sent again if in doubt. Otherwise it is kept until it is sent.
+    pub resends: bool,
+    /// Whether a key of its writer says to discard it if it has no subscriber, or is rejected.
+    pub may_be_discarded: bool,
+}

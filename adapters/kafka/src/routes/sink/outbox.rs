@@ -435,7 +435,7 @@ impl Outbox {
                 let is_retried = matches!(outcome, Outcome::Unavailable | Outcome::Uncertain);
                 let keys: HashSet<u64> = failed.iter().map(|queued| queued.delivery.key).collect();
                 for Queued { delivery, .. } in failed {
-                    let guarantee = self.plan.guarantee(delivery.envelope.source_mode);
+                    let guarantee = self.plan.guarantee_of(&delivery.envelope);
                     if !guarantee.resends() && may_have_arrived(error) {
                         self.completer.interrupt([delivery.id])
                     } else {

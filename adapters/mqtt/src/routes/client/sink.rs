@@ -420,7 +420,8 @@ impl BrokerSinks {
         // broker has stored it.
         let needs_subscriber = request.is_some()
             || (config.needs_subscriber && !publish.retain && !delivery.envelope.is_one_way);
-        let is_reliable = route.is_at_least_once(true) && !route.expects_reply(&delivery.envelope);
+        let is_reliable = route.may_resend(&delivery.envelope)
+            || (route.is_at_least_once(true) && !route.expects_reply(&delivery.envelope));
         PendingDelivery {
             sink: self.current,
             delivery,

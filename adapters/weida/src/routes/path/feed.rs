@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use weida_engine::adapter::RouteSpec;
 use weida_engine::engine::{Overflow, Progress, WhenSlow};
 use weida_engine::{
-    Ack, AckTag, DropCause, Envelope, Outcome, Resent, ResyncRequests, SourceKind, SourceMode,
-    Topic,
+    Ack, AckTag, DropCause, Envelope, Outcome, PriorGuarantee, Resent, ResyncRequests, SourceKind,
+    SourceMode, Topic,
 };
 
 use super::Reader;
@@ -114,6 +114,11 @@ impl Feed {
         spec.accepts_loss() || matches!(overflow, Overflow::DropNewest | Overflow::DropOldest)
     }
 
+    /// Returns whether the reader keeps a message that its writer keeps with this guarantee.
+    pub(super) fn keeps(&self, prior: Option<PriorGuarantee>) -> bool {
+        !self.is_lossy() || self.reader.route.settings().honour(prior).is_some()
+    }
+
     /// Returns whether the reader keeps messages without an acknowledgement like any other.
     pub(super) fn keeps_all(&self) -> bool {
         self.reader.route.settings().plan.keeps_all()
@@ -190,8 +195,10 @@ impl Feed {
         message: &Envelope,
         topic: &Topic,
         kind: SourceKind,
+        prior: Option<PriorGuarantee>,
     ) {
         let mut copy = self.copier.copy(message, topic);
+        copy.prior_guarantee = self.reader.route.settings().honour(prior);
         // The writer has the message, and offers it again if the reader returns it.
         copy.source_mode = SourceMode::Redelivers;
         self.has_matched = true;
@@ -218,6 +225,12 @@ impl Feed {
             SourceMode::Adopted => SourceMode::Adopted,
         };
         copy.source_kind = kind;
+        if self.keeps_all() {
+            // The reader is the first route that keeps this message.
+            let mode = std::mem::replace(&mut copy.source_mode, SourceMode::Adopted);
+            copy.prior_guarantee = self.reader.route.settings().guarantee_for_readers(&copy);
+            copy.source_mode = mode;
+        }
         self.target.next_source().push(None, copy);
     }
 

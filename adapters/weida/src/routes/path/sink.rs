@@ -378,7 +378,7 @@ impl PathSink {
     fn rejects_unread(&self, message: &Envelope) -> bool {
         let settings = self.route.settings();
         settings.unroutable_basis == UnroutableBasis::Readers
-            && settings.unroutable(message.source_kind) == Unroutable::DeadLetter
+            && settings.unroutable(message) == Unroutable::DeadLetter
     }
 
     /// Gives a message to the readers, and to the peers if there is an encoder for them. Returns its
@@ -404,6 +404,7 @@ impl PathSink {
             Some(_) | None => Ok(NO_SUBSCRIBER),
         };
         let is_kept = spec.route.guarantee(message).is_kept();
+        let prior = spec.settings.guarantee_for_readers(message);
         let is_from_queue = spec.source.origin.flow == Flow::Queue;
         let kind = match message.source_kind {
             SourceKind::AsPlanned | SourceKind::Live if is_from_queue => SourceKind::Queue,
@@ -417,9 +418,9 @@ impl PathSink {
             if !feed.wants(&topic, resent) || taken_by.contains(&feed.key()) {
                 continue;
             }
-            if is_kept && !feed.is_lossy() {
+            if is_kept && feed.keeps(prior) {
                 readers.push(feed.key());
-                feed.push(tag, message, &topic, kind);
+                feed.push(tag, message, &topic, kind, prior);
             } else {
                 taken_by.push(feed.key());
                 feed.push_unkept(message, &topic, kind);
@@ -478,11 +479,7 @@ impl PathSink {
         let Outcome::Published { copies: 0, dropped } = published else {
             return published;
         };
-        let retries = self
-            .route
-            .settings()
-            .unroutable(delivery.envelope.source_kind)
-            == Unroutable::Retry;
+        let retries = self.route.settings().unroutable(&delivery.envelope) == Unroutable::Retry;
         // The route would retry a copy that a slow peer has missed, which is counted already.
         if resent.is_some() || (dropped > 0 && !retries) {
             return Outcome::Filtered;
