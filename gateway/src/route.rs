@@ -30,7 +30,8 @@ use weida_core::Filter;
 use weida_engine::access::acl::{AclRule, StoredPublish};
 use weida_engine::adapter::pressure::PressureLevel;
 use weida_engine::adapter::{
-    AnyEnd, DeliveryReports, FanOut, GraphNode, OwnPath, RouteStats, TopicDrops, Upstream,
+    AnyAdapter, AnyEnd, DeliveryReports, FanOut, GraphNode, OwnPath, RouteStats, TopicDrops,
+    Upstream,
 };
 use weida_engine::engine::{
     Call, End, Overflow, Parts, RouteEnds, RouteFilter, RouteStore, Span, Status,
@@ -39,7 +40,6 @@ use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::metrics::RouteState;
 use weida_engine::{
     ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId, Topic,
-    TopicSyntax,
 };
 use weida_expr::Pipeline;
 
@@ -187,8 +187,10 @@ pub struct RouteHandle {
 #[derive(Debug)]
 struct RuleFilter {
     rules: RouteRules,
-    /// The outer sources of the route's messages, each with its topic syntax.
-    sources: Vec<(AnyEnd, &'static TopicSyntax)>,
+    /// The outer sources of the route's messages.
+    sources: Vec<AnyEnd>,
+    /// All adapters, for a stored message from another source.
+    adapters: Vec<AnyAdapter>,
     /// The ACL rules with a `deny_publish`. Empty if the route keeps names.
     deny_rules: Vec<AclRule>,
     /// The kind of path that the route reads, if any.
@@ -211,19 +213,26 @@ impl RuleFilter {
         let Some(session) = &envelope.session else {
             return Ok(());
         };
-        let is_origin = |source: &AnyEnd| source.instance == session.listener;
-        // A stored message may come from a listener that has since been renamed.
-        let has_origin = self.sources.iter().any(|(source, _)| is_origin(source));
-        let is_allowed = |(source, syntax): &(AnyEnd, &'static TopicSyntax)| {
-            let publish = StoredPublish {
-                rules: &self.deny_rules,
-                syntax,
-                route: &self.destination.route,
-                envelope,
-            };
-            (has_origin && !is_origin(source)) || (source.adapter.may_replay)(source, publish)
+        let publish = StoredPublish {
+            rules: &self.deny_rules,
+            route: &self.destination.route,
+            envelope,
         };
-        if self.sources.iter().all(is_allowed) {
+        let is_allowed_at = |source: &AnyEnd| (source.adapter.may_replay)(Some(source), publish);
+        let is_origin = |source: &&AnyEnd| source.instance == session.listener;
+        let mut origins = self.sources.iter().filter(is_origin).peekable();
+        let is_allowed = if origins.peek().is_some() {
+            origins.all(is_allowed_at)
+        } else {
+            // The listener of a stored message has been renamed, or no longer leads to this route. Its
+            // session names the protocol without a version.
+            let adapters = self.adapters.iter();
+            let mut of_sender =
+                adapters.filter(|adapter| adapter.protocol.starts_with(session.adapter));
+            self.sources.iter().all(is_allowed_at)
+                && of_sender.all(|adapter| (adapter.may_replay)(None, publish))
+        };
+        if is_allowed {
             return Ok(());
         }
         let reason = "`deny_publish` denies the destination name to the message's sender; a rule \
@@ -321,7 +330,7 @@ impl RouteHandle {
     ) -> Arc<Self> {
         let shared = RouteShared::new(&config.route.id, persistence);
         let route = Self::new(config, shared);
-        route.update_dependent_state(&[], &[], gateway_id, &Arc::default(), None);
+        route.update_dependent_state(&[], &[], &[], gateway_id, &Arc::default(), None);
         route.ends.activate();
         route
     }
@@ -332,6 +341,7 @@ impl RouteHandle {
         &self,
         all: &[RouteConfig],
         acl: &[AclRule],
+        adapters: &[AnyAdapter],
         gateway_id: GatewayId,
         tracer: &Arc<Tracer>,
         dead_letter_route: Option<&Self>,
@@ -344,11 +354,12 @@ impl RouteHandle {
         let is_checked =
             |rule: &&AclRule| !rule.deny_publish.is_empty() && !config.route.keeps_names();
         let entries = graph::senders(config, all).into_iter();
-        let sources = entries.filter_map(|entry| Some((entry.from.clone()?, entry.source.syntax)));
+        let sources = entries.filter_map(|entry| entry.from.clone());
         shared.engine.set_name(self.name().clone());
         shared.engine.set_filter(Arc::new(RuleFilter {
             rules,
             sources: sources.collect(),
+            adapters: adapters.to_vec(),
             deny_rules: acl.iter().filter(is_checked).cloned().collect(),
             own_path: config.source.own_path,
             carries_replies: config.replies_of().is_some(),

@@ -141,8 +141,12 @@ pub trait Adapter: Sized + Send + Sync + 'static {
 
     /// Returns whether the ACL lets a route send a stored message of this listener again. A
     /// listener that checks [`may_route`](crate::access::acl::Permissions::may_route) for new messages
-    /// implements this with the same comparison.
-    fn may_replay(_source: &Self::Source, _publish: crate::access::acl::StoredPublish<'_>) -> bool {
+    /// implements this with the same comparison. Without a `source`, because the route of the message
+    /// is gone, a name that would be denied at any source is denied.
+    fn may_replay(
+        _source: Option<&Self::Source>,
+        _publish: crate::access::acl::StoredPublish<'_>,
+    ) -> bool {
         true
     }
 

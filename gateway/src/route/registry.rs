@@ -283,6 +283,7 @@ impl RouteRegistry {
         route.update_dependent_state(
             &config.routes,
             &config.acl,
+            &config.loaded.input.adapters,
             self.process.gateway_id,
             &self.tracer,
             dead_letter_route,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_engine::access::acl::{AclRule, StoredPublish};
 use weida_engine::adapter::{
     AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange,
     GatewaySettings, GraphNode, Instance, InstanceCaps, Origin, SinkCaps, SinkTexts, SourceCaps,
@@ -91,6 +92,10 @@ impl Adapter for TestBroker {
             node: GraphNode::Broker("a".into()),
             ..SourceCaps::new(&WEIDA)
         }
+    }
+
+    fn may_replay(_: Option<&TestSource>, publish: StoredPublish<'_>) -> bool {
+        publish.envelope.topic.as_str() != "denied"
     }
 
     fn sink_exchange(sink: &TestSink, _: &EndContext<'_, Self>) -> Exchange {
@@ -470,4 +475,47 @@ async fn full_dead_letter_queue_follows_on_full() {
         assert_eq!(route.dead_letters().await, dead_letters, "{keys}");
         assert_eq!(route.unacknowledged().await, unacknowledged, "{keys}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn denied_name_stays_denied_when_no_source_leads_to_the_route() {
+    let text = "gateway.data_dir = 'data'
+        broker = [{ name = 'b', url = 'test://b' }]
+        [[route]]\nname = 'r'\nfrom = { every = '1h' }\nto = { broker = 'b', replies = true }
+        reply.to = { broker = 'b', topic = 'out.{topic}' }";
+    let input = ConfigInput {
+        adapters: vec![AnyAdapter::new::<TestBroker>()],
+        ..ConfigInput::default()
+    };
+    let (config, _) = load_text(&input, text.to_owned()).unwrap();
+    let acl = [AclRule {
+        deny_publish: vec!["out.denied".to_owned()],
+        ..AclRule::default()
+    }];
+    let gateway_id = GatewayId([1; 8]);
+    let route = RouteHandle::detached(config.routes[1].clone(), gateway_id, None);
+    route.update_dependent_state(
+        &config.routes,
+        &acl,
+        &input.adapters,
+        gateway_id,
+        &Arc::default(),
+        None,
+    );
+    let mut source = route.ends().source();
+    for topic in ["denied", "allowed"] {
+        let mut envelope = Envelope::new(Topic::new(&WEIDA, topic), "x".into(), Instant::now());
+        envelope.session = Some(Arc::new(weida_engine::SessionRef {
+            adapter: TestBroker::PROTOCOL,
+            listener: "own".into(),
+            principal: Some(weida_engine::Principal::anonymous()),
+            claims: None,
+            client_id: "device".into(),
+            address: None,
+        }));
+        source.push(None, envelope);
+    }
+    source.acks(&mut Vec::new()).await;
+    let counters = route.engine().counters();
+    assert_eq!((counters.received, counters.queued), (2, 1));
 }

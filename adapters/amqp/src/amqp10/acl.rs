@@ -30,6 +30,10 @@ pub(super) struct AddressPattern {
 pub(super) struct InvalidPattern;
 
 impl AddressPattern {
+    pub(super) fn matches_at_any_address(&self, topic: &str) -> bool {
+        self.matches((&self.address, topic))
+    }
+
     fn matches_address(&self, address: &str) -> bool {
         if self.is_prefix {
             strip_slash(address).starts_with(&*self.address)

@@ -53,7 +53,7 @@ pub struct AdapterInfo {
     /// [`Adapter::check_acl_pattern`].
     pub check_acl_pattern: fn(&str) -> Result<(), ComponentError>,
     /// [`Adapter::may_replay`].
-    pub may_replay: fn(&AnyEnd, StoredPublish<'_>) -> bool,
+    pub may_replay: fn(Option<&AnyEnd>, StoredPublish<'_>) -> bool,
     /// Generates the schema of [`Adapter::Options`].
     pub options_schema: fn() -> serde_json::Value,
     /// Generates the schema of [`Adapter::Source`].
@@ -84,10 +84,7 @@ impl AnyAdapter {
             setup: A::SETUP,
             not_probed: A::NOT_PROBED,
             check_acl_pattern: A::check_acl_pattern,
-            may_replay: |end, publish| {
-                end.config()
-                    .is_none_or(|source| A::may_replay(source, publish))
-            },
+            may_replay: |end, publish| A::may_replay(end.and_then(AnyEnd::config), publish),
             options_schema: crate::config::ordered_schema::<A::Options>,
             source_schema: crate::config::ordered_schema::<A::Source>,
             sink_schema: crate::config::ordered_schema::<A::Sink>,

@@ -67,8 +67,8 @@ impl Adapter for HttpListener {
         }
     }
 
-    fn may_replay(_: &SourceConfig, publish: StoredPublish<'_>) -> bool {
-        publish.may_route(|filter: &Filter, name| filter.matches(name))
+    fn may_replay(_: Option<&SourceConfig>, publish: StoredPublish<'_>) -> bool {
+        publish.may_route(&TOPICS, |filter: &Filter, name| filter.matches(name))
     }
 
     fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {

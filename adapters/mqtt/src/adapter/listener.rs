@@ -97,8 +97,8 @@ impl Adapter for MqttListener {
         }
     }
 
-    fn may_replay(_: &Self::Source, publish: StoredPublish<'_>) -> bool {
-        publish.may_route(crate::broker::acl::matches_name)
+    fn may_replay(_: Option<&Self::Source>, publish: StoredPublish<'_>) -> bool {
+        publish.may_route(&super::MQTT, crate::broker::acl::matches_name)
     }
 
     fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {

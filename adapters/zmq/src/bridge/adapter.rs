@@ -203,8 +203,12 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
     type Sink = Sink;
     type Component = ZmqSocket;
 
-    fn may_replay(_: &Self::Source, publish: StoredPublish<'_>) -> bool {
-        super::listener::acl::may_replay(publish)
+    fn may_replay(source: Option<&Self::Source>, publish: StoredPublish<'_>) -> bool {
+        let is_allowed = |syntax| super::listener::acl::may_replay(publish, syntax);
+        match source {
+            Some(source) => is_allowed(source.topic_separator.syntax()),
+            None => SYNTAXES.iter().all(is_allowed),
+        }
     }
 
     fn check_instance(

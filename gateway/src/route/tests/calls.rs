@@ -105,7 +105,7 @@ impl Gateway {
     fn rebuild(&mut self, index: usize) {
         let old = &self.routes[index];
         let route = RouteHandle::new(old.config().clone(), Arc::clone(old.shared()));
-        route.update_dependent_state(&[], &[], GatewayId([1; 8]), &Arc::default(), None);
+        route.update_dependent_state(&[], &[], &[], GatewayId([1; 8]), &Arc::default(), None);
         route.ends().activate();
         self.sinks[index] = route.ends().sink().unwrap();
         self.routes[index] = route;

@@ -90,9 +90,11 @@ impl Adapter for Amqp10Listener {
         }
     }
 
-    fn may_replay(source: &SourceConfig, publish: StoredPublish<'_>) -> bool {
-        publish
-            .may_route(|pattern: &AddressPattern, topic| pattern.matches((&source.address, topic)))
+    fn may_replay(source: Option<&SourceConfig>, publish: StoredPublish<'_>) -> bool {
+        publish.may_route(&AMQP, |pattern: &AddressPattern, topic| match source {
+            Some(source) => pattern.matches((&source.address, topic)),
+            None => pattern.matches_at_any_address(topic),
+        })
     }
 
     fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {

@@ -13,8 +13,7 @@ use crate::{Envelope, Route, TopicSyntax};
 pub struct StoredPublish<'a> {
     /// The rules of all listeners.
     pub rules: &'a [AclRule],
-    /// The topic syntax of the listener.
-    pub syntax: &'a TopicSyntax,
+
     /// The route, which may read the message from a path.
     pub route: &'a Route,
     /// The message.
@@ -22,8 +21,12 @@ pub struct StoredPublish<'a> {
 }
 
 impl StoredPublish<'_> {
-    /// See [`Permissions::may_route`].
-    pub fn may_route<P: Pattern>(self, matches: impl Fn(&P, &str) -> bool) -> bool {
+    /// See [`Permissions::may_route`]. `syntax` is that of the listener's topics.
+    pub fn may_route<P: Pattern>(
+        self,
+        syntax: &TopicSyntax,
+        matches: impl Fn(&P, &str) -> bool,
+    ) -> bool {
         let session = self.envelope.session.as_ref();
         let sender = session.and_then(|session| Some((session, session.principal.clone()?)));
         let Some((session, principal)) = sender else {
@@ -56,6 +59,6 @@ impl StoredPublish<'_> {
                 permissions.publish.deny.extend(denied);
             }
         }
-        permissions.may_route_from(self.syntax, self.route, self.envelope, &matches)
+        permissions.may_route_from(syntax, self.route, self.envelope, &matches)
     }
 }

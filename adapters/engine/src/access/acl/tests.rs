@@ -284,11 +284,10 @@ fn may_replay(rule: AclRule, sender: &Identity, claims: Option<Arc<Claims>>) -> 
     };
     let publish = StoredPublish {
         rules: &[rule],
-        syntax: &MQTT,
         route: &route,
         envelope: &envelope,
     };
-    publish.may_route(|filter: &Filter, name| filter.matches(name))
+    publish.may_route(&MQTT, |filter: &Filter, name| filter.matches(name))
 }
 
 #[test]

@@ -6,7 +6,7 @@ use weida_engine::access::acl::{
     self, AclClient, AclRule, Coverage, Pattern, StoredPublish, UNKNOWN,
 };
 use weida_engine::access::auth::Identity;
-use weida_engine::{Envelope, Route};
+use weida_engine::{Envelope, Route, TopicSyntax};
 
 use crate::core::has_prefix;
 
@@ -57,8 +57,10 @@ impl Pattern for Prefix {
 }
 
 /// Returns whether the name that a route gives a stored message is not denied.
-pub(crate) fn may_replay(publish: StoredPublish<'_>) -> bool {
-    publish.may_route(|prefix: &Prefix, name| prefix.matches(name.as_bytes()))
+pub(crate) fn may_replay(publish: StoredPublish<'_>, syntax: &TopicSyntax) -> bool {
+    publish.may_route(syntax, |prefix: &Prefix, name| {
+        prefix.matches(name.as_bytes())
+    })
 }
 
 /// The permissions of one peer. The default allows nothing.
