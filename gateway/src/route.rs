@@ -47,7 +47,7 @@ use self::destination::Destination;
 pub(crate) use self::orphan::{Orphan, OrphanError};
 pub(crate) use self::owned_state::OwnedState;
 use self::replay::Replay;
-use self::replies::ReplyRoute;
+use self::replies::{ReplyRoute, ReplyWindow};
 use self::rules::RouteRules;
 use self::spool_move::SpoolMove;
 use self::tap::{RouteTaps, Selector, Tap};
@@ -70,6 +70,7 @@ pub struct RouteShared {
     pub(crate) ends: ArcSwapOption<RouteEnds>,
     timer: watch::Sender<Option<Timer>>,
     reply_route: ArcSwapOption<ReplyRoute>,
+    reply_window: watch::Sender<Option<ReplyWindow>>,
     calls: Mutex<mpsc::UnboundedReceiver<Call>>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
     pub(crate) moves: (mpsc::Sender<SpoolMove>, Mutex<mpsc::Receiver<SpoolMove>>),
@@ -97,6 +98,7 @@ impl RouteShared {
             ends: ArcSwapOption::empty(),
             timer: watch::Sender::new(None),
             reply_route: ArcSwapOption::empty(),
+            reply_window: watch::Sender::new(None),
             replays: (replays, Mutex::new(replay_rx)),
             moves: (moves, Mutex::new(move_rx)),
             is_stopped: AtomicBool::new(true),
@@ -156,7 +158,12 @@ impl RouteShared {
             let mut calls = self.calls.lock().await;
             tokio::join!(
                 timer::run(self.timer.subscribe()),
-                replies::forward(&mut calls, &self.reply_route),
+                replies::forward(
+                    &self.engine,
+                    &mut calls,
+                    &self.reply_route,
+                    self.reply_window.subscribe()
+                ),
             )
         });
         let run =
@@ -390,6 +397,17 @@ impl RouteHandle {
                 ends: self.ends.clone(),
                 clock: timer::system_clock,
             }));
+        let window = match reply_route {
+            Some(route) if self.config.waits_for_replies => Some(ReplyWindow {
+                carrier: route.engine().clone(),
+                size: self.config.settings.max_in_flight as u64,
+            }),
+            Some(_) | None => None,
+        };
+        // The sink may start before the task that follows the window.
+        let is_full = window.as_ref().is_some_and(ReplyWindow::is_full);
+        shared.engine.set_awaits_replies(is_full);
+        shared.reply_window.send_replace(window);
         // Calls from before a reload may still be open, so a route that is gone stays here.
         if let Some(route) = reply_route {
             let sends_requests = self.config.request_spec.is_some();

@@ -402,6 +402,12 @@ impl Engine {
         self.update(|shared, now| shared.core.set_hold(reason, now));
     }
 
+    /// Makes the route send nothing more until earlier replies of its destination are delivered, or
+    /// ends that.
+    pub fn set_awaits_replies(&self, awaits_replies: bool) {
+        self.update(|shared, _| shared.core.set_awaits_replies(awaits_replies));
+    }
+
     /// Returns the numbers from that of the oldest message in memory or in the spool, up to that of
     /// the next message. Returns `None` while the route is paused or closed, or its spool is locked,
     /// because it may then still receive older messages.

@@ -158,6 +158,8 @@ pub struct RouteConfig {
     /// What the sink uses in place of `spec`, if it replies only to requests and the route has
     /// `reply.to`.
     pub request_spec: Option<Arc<RouteSpec>>,
+    /// Whether no call starts while `max_in_flight` replies are undelivered.
+    pub waits_for_replies: bool,
     /// The destination.
     pub to: AnyEnd,
     /// The reason the source and destination cannot provide at-least-once, if any.

@@ -2,6 +2,9 @@
 //!
 //! A delivery stays pending until the second route has released its reply. The first route has one
 //! delivery per key in flight, so the replies of a key keep their order.
+//!
+//! A spooled reply is released too. So where the source can wait, a [`ReplyWindow`] keeps its backlog
+//! from moving into the spool.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,14 +12,14 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use weida_engine::engine::{Call, DeliveryId, RouteEnds};
 use weida_engine::message::fields::CORRELATION;
 use weida_engine::message::reserved::PEER_NAME_HEADER;
-use weida_engine::{AckAction, Completer, Envelope, Outcome, Reason, Refusal, Reply};
+use weida_engine::{AckAction, Completer, Engine, Envelope, Outcome, Reason, Refusal, Reply};
 
-/// How often calls are checked for their timeout.
+/// How often calls are checked for their timeout, and a full window for room.
 const TIMEOUT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The route that carries the replies of another one.
@@ -30,17 +33,39 @@ pub(super) struct ReplyRoute {
     pub(super) max_bytes: usize,
 }
 
-/// Forwards the replies among `calls`, and fails each call that gets none in time.
+/// The most undelivered replies with which a route starts another call.
+#[derive(Debug)]
+pub(super) struct ReplyWindow {
+    /// The route that carries the replies.
+    pub(super) carrier: Engine,
+    pub(super) size: u64,
+}
+
+impl ReplyWindow {
+    pub(super) fn is_full(&self) -> bool {
+        self.carrier.undelivered() >= self.size
+    }
+}
+
+/// Forwards the replies among the `calls` of `caller`, and fails each call that gets none in time.
 pub(super) async fn forward(
+    caller: &Engine,
     calls: &mut mpsc::UnboundedReceiver<Call>,
     route: &ArcSwapOption<ReplyRoute>,
+    mut window: watch::Receiver<Option<ReplyWindow>>,
 ) {
     let mut unanswered = BTreeMap::<DeliveryId, (Completer, Instant)>::new();
     let mut forwarding = FuturesUnordered::new();
     let mut checks = interval(TIMEOUT_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        let is_full = window
+            .borrow_and_update()
+            .as_ref()
+            .is_some_and(ReplyWindow::is_full);
+        caller.set_awaits_replies(is_full);
         tokio::select! {
+            Ok(()) = window.changed() => {}
             call = calls.recv() => {
                 let Some(Call { id, completer, replied }) = call else { return };
                 let Some(route) = route.load_full() else {
@@ -55,7 +80,7 @@ pub(super) async fn forward(
                 }
             }
             Some(()) = forwarding.next() => {}
-            _ = checks.tick(), if !unanswered.is_empty() => {
+            _ = checks.tick(), if is_full || !unanswered.is_empty() => {
                 let now = Instant::now();
                 let resends = route.load().as_ref().is_none_or(|route| route.resends);
                 let outcome = if resends { Outcome::Uncertain } else { Outcome::Indeterminate };

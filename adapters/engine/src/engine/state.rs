@@ -187,6 +187,8 @@ struct Controls {
     is_retiring: bool,
     /// The reason why the destination counts as disconnected, whatever its state is.
     hold: Option<&'static str>,
+    /// Whether a window of the destination's replies is undelivered.
+    awaits_replies: bool,
     /// A lower limit on the number of messages in memory, set under memory pressure.
     memory_limit: Option<usize>,
 }
@@ -521,6 +523,10 @@ impl RouteCore {
 
     pub(crate) fn set_hold(&mut self, reason: Option<&'static str>, now: Instant) {
         self.change_connection(|core| core.controls.hold = reason, now);
+    }
+
+    pub(crate) const fn set_awaits_replies(&mut self, awaits_replies: bool) {
+        self.controls.awaits_replies = awaits_replies;
     }
 
     /// See [`Engine::pending_range`](super::Engine::pending_range).

@@ -22,6 +22,12 @@ pub(in crate::cli) fn describe(route: &RouteConfig, config: &Config) -> String {
             "replies continue on the route {name}{REPLY_SUFFIX}; a call can repeat after a failure"
         ));
     }
+    if route.waits_for_replies {
+        let window = route.settings.max_in_flight;
+        lines.push(format!(
+            "no call starts while {window} replies are undelivered"
+        ));
+    }
     lines.push(format!(
         "during an outage, {}",
         outage(route, &config.store)

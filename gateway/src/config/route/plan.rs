@@ -75,6 +75,7 @@ impl<'a> Planner<'a> {
                 .sends_requests
                 .then(|| Arc::new(calls::request_spec(&spec))),
             spec: Arc::new(spec),
+            waits_for_replies: options.reply.to.is_some() && resolved.can_wait(),
             from: draft.from.clone(),
             own_source: draft.own_source.clone(),
             to: draft.to.clone(),

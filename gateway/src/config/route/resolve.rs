@@ -37,6 +37,14 @@ pub(super) struct Resolved {
 /// An origin, and the name of a route that brings such messages into the gateway.
 type NamedOrigin = (RouteId, Origin);
 
+impl Resolved {
+    /// Returns whether the route leaves a backlog at any of its sources.
+    pub(super) fn can_wait(&self) -> bool {
+        let mut origins = self.origins.iter();
+        self.route.plan.best().is_kept() && origins.any(|(_, origin)| origin.flow.can_wait())
+    }
+}
+
 impl Vertex for Resolved {
     fn id(&self) -> &RouteId {
         &self.draft.id
@@ -166,7 +174,7 @@ fn origins(route: &RouteDraft, feeders: &[&Resolved]) -> Vec<NamedOrigin> {
         for (name, origin) in &feeder.origins {
             let mut from = feeder.draft.clone();
             from.source.origin = origin.clone();
-            let origin = cross_edge(&from, route);
+            let origin = cross_edge(&from, route, feeder.can_wait());
             if origins.iter().all(|(_, known)| *known != origin) {
                 origins.push((name.clone(), origin));
             }
@@ -178,8 +186,9 @@ fn origins(route: &RouteDraft, feeders: &[&Resolved]) -> Vec<NamedOrigin> {
     origins
 }
 
-/// Returns the origin that the messages of the route `from` have at the route `to`.
-fn cross_edge(from: &RouteDraft, to: &RouteDraft) -> Origin {
+/// Returns the origin that the messages of the route `from` have at the route `to`. `can_wait` is
+/// [`Resolved::can_wait`] of `from`.
+fn cross_edge(from: &RouteDraft, to: &RouteDraft, can_wait: bool) -> Origin {
     if to.is_reader() {
         return paths::origin_at_readers(from);
     }
@@ -190,7 +199,8 @@ fn cross_edge(from: &RouteDraft, to: &RouteDraft) -> Origin {
     };
     if to.carries_replies() {
         origin.flow = match from.source.origin.flow {
-            flow if flow.can_wait() => flow,
+            flow if flow.is_queue() => flow,
+            _ if can_wait => Flow::Waits,
             _ => Flow::Impatient,
         };
     }

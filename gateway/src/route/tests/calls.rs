@@ -349,6 +349,30 @@ impl World {
 }
 
 #[tokio::test(start_paused = true)]
+async fn backlog_stays_at_a_source_that_can_wait_while_its_replies_are_undelivered() {
+    let mut world = World::new(1).await;
+    let window = world.gateway.routes[0].config().settings.max_in_flight;
+    world.states[1] = State::Down;
+    world.next = 10 * window as u64;
+    world.ready.extend(0..world.next);
+    // The replies in the spool also count after a restart.
+    for calls in [window..=window + TOPICS as usize, 0..=0] {
+        for _ in 0..300 {
+            world.step().await;
+        }
+        assert!(
+            calls.contains(&world.answered.len()),
+            "{:?}",
+            world.answered
+        );
+        let (_, reason) = world.gateway.routes[0].state(Instant::now());
+        assert!(reason.unwrap().to_string().contains("earlier replies"));
+        world.crash().await;
+    }
+    world.finish().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn timer_is_blocked_without_a_break_while_its_calls_fail() {
     for state in [State::Silent, State::Failing, State::Absent] {
         let mut world = World::new(0).await;

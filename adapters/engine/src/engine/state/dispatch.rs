@@ -79,6 +79,7 @@ impl RouteCore {
         self.window.is_open(max_in_flight)
             && !self.halted
             && self.controls.hold.is_none()
+            && !self.controls.awaits_replies
             && self.phase != Phase::Closed
     }
 

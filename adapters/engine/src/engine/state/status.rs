@@ -280,6 +280,14 @@ impl RouteCore {
     fn stall(&self, now: Instant) -> Option<Status> {
         let active_at = self.clock.active_at;
         let is_still = !self.activity.is_uploading(now);
+        if self.controls.awaits_replies && active_at + SINK_IDLE <= now && !self.entries.is_empty()
+        {
+            let reason = Reason::advised(
+                "no call starts until earlier replies are delivered",
+                "Check the destination in `reply.to`.",
+            );
+            return Some(Status::new(Blocked, reason, Some(active_at)));
+        }
         if is_still
             && active_at + self.settings.unresponsive_after <= now
             && !self.window.is_empty()
