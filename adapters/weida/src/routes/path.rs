@@ -13,6 +13,8 @@
 
 mod copy;
 mod feed;
+mod feeds;
+mod index;
 mod pace;
 mod queue;
 mod resends;

@@ -174,18 +174,16 @@ impl Feed {
         self.target.recall();
     }
 
-    /// Returns whether the reader gets a message. A value that only repeats an earlier one is for
-    /// the readers that store values.
-    pub(super) fn wants(&self, topic: &Topic, resent: Option<Resent>) -> bool {
+    /// Returns whether the reader gets a message that its filters match. A value that only repeats an
+    /// earlier one is for the readers that store values.
+    pub(super) fn wants(&self, resent: Option<Resent>) -> bool {
         let is_new = match resent {
             None | Some(Resent::MaybeNew) => true,
             Some(Resent::Value | Resent::ToOrigin) => false,
         };
         let stores_values = || self.resync.iter().any(|requests| requests.count() > 0);
-        let mut filters = self.reader.filters.iter();
-        !self.is_removed
-            && (is_new || stores_values())
-            && filters.any(|filter| filter.matches(topic.as_str()))
+
+        !self.is_removed && (is_new || stores_values())
     }
 
     /// Pushes a message that the writer keeps until the reader reports `tag`.

@@ -46,22 +46,19 @@ impl Pace<'_> {
             && active.all(|feed| feed.progress == Progress::Down && feed.waits_in_outage())
     }
 
-    /// Returns whether a message has to wait, because a reader that `wants` it would drop it.
-    pub(super) fn must_wait(
-        self,
-        feeds: &[Feed],
-        is_kept: bool,
-        wants: impl Fn(&Feed) -> bool,
-    ) -> bool {
+    /// Returns whether a message has to wait, because one of the `matching` feeds would drop it.
+    pub(super) fn must_wait(self, feeds: &[Feed], is_kept: bool, matching: &[usize]) -> bool {
         let source = &self.writer.source;
         let can_be_slowed =
             source.origin.has_backpressure() && source.origin.flow != Flow::Discards;
         let any_has_room = || {
-            let mut feeds = feeds.iter();
-            feeds.any(|feed| feed.backlog == Backlog::HasRoom && wants(feed))
+            matching
+                .iter()
+                .any(|index| feeds[*index].backlog == Backlog::HasRoom)
         };
-        feeds.iter().enumerate().any(|(index, feed)| {
-            if feed.backlog == Backlog::HasRoom || (is_kept && !feed.is_lossy()) || !wants(feed) {
+        matching.iter().any(|&index| {
+            let feed = &feeds[index];
+            if feed.backlog == Backlog::HasRoom || (is_kept && !feed.is_lossy()) {
                 return false;
             }
             let is_alone = !self.holds_up_others(feeds, index);

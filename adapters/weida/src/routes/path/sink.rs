@@ -27,6 +27,7 @@ use weida_engine::{
 
 use super::Readers;
 use super::feed::{Backlog, Feed};
+use super::feeds::Feeds;
 use super::pace::Pace;
 use super::resends::{ReaderKeys, Resends};
 use crate::errors::SendFailure;
@@ -109,7 +110,9 @@ pub(in crate::routes) struct PathSink {
     publishers: Arc<Publishers>,
     sink: SinkHandle,
     readers: watch::Receiver<Readers>,
-    feeds: Vec<Feed>,
+    feeds: Feeds,
+    /// The feeds that get the message that is being offered.
+    matching: Vec<usize>,
     /// The deliveries that were taken from the route, but not offered yet.
     batch: VecDeque<Delivery>,
     /// The keys of which a message in `batch` is retried. Later ones must not overtake it.
@@ -138,7 +141,8 @@ impl PathSink {
             publishers,
             sink,
             readers,
-            feeds: Vec::new(),
+            feeds: Feeds::default(),
+            matching: Vec::new(),
             batch: VecDeque::new(),
             blocked_keys: Vec::new(),
             last_topic: None,
@@ -183,13 +187,16 @@ impl PathSink {
             tokio::select! {
                 biased;
                 () = &mut stopped => return,
-                () = &mut found_state => resync_if_stateful = Some(&*resync),
+                () = &mut found_state => {
+                    resync_if_stateful = Some(&*resync);
+                    self.feeds.mark_all();
+                }
                 Ok(()) = reloads.changed() => self.update_feeds(),
                 () = self.deliver(&mut encoder, &mut ticks, resync_if_stateful) => break,
             }
         }
         // The readers must return their copies before the next sink offers them again.
-        self.feeds.clear();
+        self.feeds = Feeds::default();
         for pending in self.pending.drain() {
             self.resends
                 .insert(pending.key, pending.message, pending.taken_by);
@@ -200,21 +207,7 @@ impl PathSink {
     /// Follows a reload, which has added, changed or removed readers.
     fn update_feeds(&mut self) {
         let readers = self.readers.borrow_and_update().clone();
-        for feed in &mut self.feeds {
-            feed.is_removed = true;
-        }
-        let writer = self.route.spec();
-        for reader in &readers {
-            let mut feeds = self.feeds.iter_mut();
-            match feeds.find(|feed| feed.reader.route.has_engine_of(&reader.route)) {
-                Some(feed) => feed.update(reader, writer),
-                None => self.feeds.push(Feed::new(reader, writer)),
-            }
-        }
-        self.feeds
-            .retain(|feed| !(feed.is_removed && feed.is_idle()));
-        let removed = self.feeds.iter_mut().filter(|feed| feed.is_removed);
-        removed.for_each(Feed::spool_remainder);
+        self.feeds.update(&readers, self.route.spec());
         self.adjust_pace();
         self.sink.retry_now();
     }
@@ -227,13 +220,7 @@ impl PathSink {
         resync: Option<&Notify>,
     ) {
         while !self.has_ended() {
-            let offered = poll_fn(|cx| {
-                let offered = self.poll_step(cx, encoder, ticks);
-                if let (Poll::Pending, Some(resync)) = (offered, resync) {
-                    self.forward_resync_requests(cx, resync);
-                }
-                offered
-            });
+            let offered = poll_fn(|cx| self.poll_step(cx, encoder, ticks, resync));
             if offered.await == BATCH {
                 // The tasks that write to peers must run, or their queues overflow.
                 yield_now().await;
@@ -249,15 +236,7 @@ impl PathSink {
     }
 
     fn is_waiting(&self) -> bool {
-        self.is_in_outage || !self.batch.is_empty() || !self.feeds.iter().all(Feed::is_idle)
-    }
-
-    fn forward_resync_requests(&mut self, cx: &mut Context<'_>, resync: &Notify) {
-        for feed in &mut self.feeds {
-            while feed.poll_resync(cx).is_ready() {
-                resync.notify_one();
-            }
-        }
+        self.is_in_outage || !self.batch.is_empty() || !self.feeds.are_idle()
     }
 
     /// Does what can be done now. Returns the number of messages that it has offered, unless it has
@@ -267,6 +246,7 @@ impl PathSink {
         cx: &mut Context<'_>,
         encoder: &mut MetadataEncoder<'_>,
         ticks: &mut Interval,
+        resync: Option<&Notify>,
     ) -> Poll<usize> {
         let mut has_progress = self.poll_batch(cx).is_ready();
         // A message that arrives after a reload must reach the new readers.
@@ -274,7 +254,7 @@ impl PathSink {
             self.update_feeds();
         }
         let offered = self.offer_batch(encoder);
-        has_progress |= self.poll_feeds(cx).is_ready();
+        has_progress |= self.poll_feeds(cx, resync).is_ready();
         self.sink.complete(self.outcomes.drain(..));
         if self.is_waiting() {
             if ticks.poll_tick(cx).is_ready() {
@@ -312,33 +292,22 @@ impl PathSink {
             let feeds = self.feeds.iter_mut();
             let may_spool = feeds.filter(|feed| feed.reader.route.spec().spools_for_other_readers);
             may_spool.for_each(Feed::spool_remainder);
+            self.feeds.mark_all();
         }
         taken.map(drop)
     }
 
     /// Returns whether a message has to wait, because otherwise a reader or a peer would miss it.
-    fn must_wait(&mut self, message: &Envelope, has_peers: bool) -> bool {
+    fn must_wait(&self, message: &Envelope, topic: Option<&Topic>, has_peers: bool) -> bool {
         if has_peers
-            && let Ok(topic) = self.topic_at_path(message)
+            && let Some(topic) = topic
             && (self.publishers).must_wait_for_memory(topic.as_str(), message.payload.len())
         {
             return true;
         }
-        if self
-            .feeds
-            .iter()
-            .all(|feed| feed.backlog == Backlog::HasRoom)
-        {
-            return false;
-        }
-        let Ok(topic) = self.topic_at_path(message) else {
-            return false;
-        };
         let writer = self.route.spec();
         let is_kept = writer.route.guarantee(message).is_kept();
-        let resent = Resent::of(message);
-        Pace { writer, has_peers }
-            .must_wait(&self.feeds, is_kept, |feed| feed.wants(&topic, resent))
+        Pace { writer, has_peers }.must_wait(&self.feeds, is_kept, &self.matching)
     }
 
     /// Offers messages until one has to wait or a reader's backlog fills, and returns how many.
@@ -349,12 +318,20 @@ impl PathSink {
         let mut peers = self.publishers.has_peers().then_some(encoder);
         let mut offered = 0;
         while let Some(delivery) = self.batch.pop_front() {
-            if self.must_wait(&delivery.envelope, peers.is_some()) {
+            let message = &*delivery.envelope;
+            let topic = self.topic_at_path(message);
+            match &topic {
+                Ok(topic) => self
+                    .feeds
+                    .find(topic, Resent::of(message), &mut self.matching),
+                Err(_) => self.matching.clear(),
+            }
+            if self.must_wait(message, topic.as_ref().ok(), peers.is_some()) {
                 self.batch.push_front(delivery);
                 break;
             }
             offered += 1;
-            match self.offer(&delivery, peers.as_deref_mut()) {
+            match self.offer(&delivery, topic, peers.as_deref_mut()) {
                 Ok(Some(outcome))
                     if outcome == NO_SUBSCRIBER && self.rejects_unread(&delivery.envelope) =>
                 {
@@ -367,7 +344,11 @@ impl PathSink {
                     failure.complete(&self.sink, delivery.id, path.unwrap_or_default());
                 }
             }
-            if self.feeds.iter().any(Feed::has_just_filled) {
+            if self
+                .matching
+                .iter()
+                .any(|index| self.feeds[*index].has_just_filled())
+            {
                 break;
             }
         }
@@ -381,11 +362,12 @@ impl PathSink {
             && settings.unroutable(message) == Unroutable::DeadLetter
     }
 
-    /// Gives a message to the readers, and to the peers if there is an encoder for them. Returns its
-    /// outcome, or `None` if readers have to acknowledge it first.
+    /// Gives a message to the matching readers, and to the peers if there is an encoder for them.
+    /// Returns its outcome, or `None` if readers have to acknowledge it first.
     fn offer(
         &mut self,
         delivery: &Delivery,
+        topic: Result<Topic, SendFailure>,
         peers: Option<&mut MetadataEncoder<'_>>,
     ) -> Result<Option<Outcome>, SendFailure> {
         let mut blocked_keys = self.blocked_keys.iter();
@@ -393,7 +375,7 @@ impl PathSink {
             return Ok(Some(outcome.clone()));
         }
         let message = &*delivery.envelope;
-        let topic = self.topic_at_path(message)?;
+        let topic = topic?;
         let spec = self.route.spec();
         let resent = Resent::of(message);
         let earlier_offer = self.resends.remove(delivery.key, message.id);
@@ -414,8 +396,10 @@ impl PathSink {
         let tag = self.pending.vacant_key() as AckTag;
         let mut taken_by = earlier_offer.unwrap_or_default();
         let mut readers = ReaderKeys::new();
-        for feed in &mut self.feeds {
-            if !feed.wants(&topic, resent) || taken_by.contains(&feed.key()) {
+        for &index in &self.matching {
+            self.feeds.mark(index);
+            let feed = &mut self.feeds[index];
+            if taken_by.contains(&feed.key()) {
                 continue;
             }
             if is_kept && feed.keeps(prior) {
@@ -496,12 +480,14 @@ impl PathSink {
 
     /// Hands the pushed messages to the readers, and collects the outcomes of those that all of their
     /// readers have acknowledged.
-    fn poll_feeds(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut progress = Poll::Pending;
-        for feed in &mut self.feeds {
-            if feed.poll_acks(cx, &mut self.acks).is_ready() {
-                progress = Poll::Ready(());
+    fn poll_feeds(&mut self, cx: &Context<'_>, resync: Option<&Notify>) -> Poll<()> {
+        self.feeds.poll(cx, |feed, cx| {
+            while let Some(resync) = resync
+                && feed.poll_resync(cx).is_ready()
+            {
+                resync.notify_one();
             }
+            let progress = feed.poll_acks(cx, &mut self.acks);
             for ack in self.acks.drain(..) {
                 let index = ack.tag as usize;
                 let pending = &mut self.pending[index];
@@ -521,10 +507,8 @@ impl PathSink {
                         .insert(pending.key, pending.message, pending.taken_by);
                 }
             }
-        }
-        self.feeds
-            .retain(|feed| !(feed.is_removed && feed.is_idle()));
-        progress
+            progress
+        })
     }
 
     fn tick(&mut self) {
@@ -532,6 +516,7 @@ impl PathSink {
         let now = Instant::now();
         self.feeds.iter_mut().for_each(|feed| feed.tick(now));
         self.adjust_pace();
+        self.feeds.mark_all();
         if self.ticks.is_multiple_of(TICKS_PER_SECOND) {
             *self.publishers.awaited_readers.lock() = self.awaited_readers();
         }
