@@ -74,35 +74,33 @@ impl Running {
 /// Dropping this is a crash: its tasks are aborted before they can write to a store.
 pub(super) struct Gateway {
     tasks: JoinSet<()>,
-    /// `None` if the only "reader" is a direct route.
-    writer: Option<Running>,
+    /// Empty if the only "reader" is a direct route. Each has the lock that its sinks pass on.
+    writers: Vec<(Running, Arc<Mutex<Resends>>)>,
     readers: Vec<Running>,
     published: watch::Sender<Readers>,
-    turn: Arc<Mutex<Resends>>,
 }
 
 impl Gateway {
-    pub(super) fn start(writer: Option<&Deployed>, readers: &[Deployed]) -> Self {
+    pub(super) fn start(writers: &[Deployed], readers: &[Deployed]) -> Self {
         let mut tasks = JoinSet::new();
         let mut start = |route| Running::start(route, &mut tasks);
-        let writer = writer.map(&mut start);
+        let writers = Vec::from_iter(writers.iter().map(|writer| (start(writer), Arc::default())));
         let readers = Vec::from_iter(readers.iter().map(start));
         let published = watch::Sender::new(readers.iter().map(reader_of_path).collect());
         let mut gateway = Self {
             tasks,
-            writer,
+            writers,
             readers,
             published,
-            turn: Arc::default(),
         };
-        gateway.start_path();
+        for writer in 0..gateway.writers.len() {
+            gateway.start_path(writer);
+        }
         gateway
     }
 
-    fn start_path(&mut self) {
-        let Some(writer) = &self.writer else {
-            return;
-        };
+    fn start_path(&mut self, writer: usize) {
+        let (writer, turn) = &self.writers[writer];
         let publishers = Publishers {
             plain: Vec::new(),
             gateways: Arc::default(),
@@ -116,15 +114,15 @@ impl Gateway {
             writer.ends.sink().unwrap(),
             self.published.subscribe(),
         );
-        let turn = Arc::clone(&self.turn);
+        let turn = Arc::clone(turn);
         self.tasks
             .spawn(sink.run(turn, Arc::default(), CancellationToken::new()));
     }
 
-    pub(super) fn source(&self) -> SourceHandle {
-        self.writer
-            .as_ref()
-            .unwrap_or(&self.readers[0])
+    pub(super) fn source(&self, index: usize) -> SourceHandle {
+        let writer = self.writers.get(index);
+        writer
+            .map_or(&self.readers[0], |(writer, _)| writer)
             .ends
             .source()
     }
@@ -138,18 +136,28 @@ impl Gateway {
     }
 
     pub(super) fn engines(&self) -> impl Iterator<Item = &Engine> {
-        let routes = self.writer.iter().chain(&self.readers);
+        let routes = self
+            .writers
+            .iter()
+            .map(|(writer, _)| writer)
+            .chain(&self.readers);
         routes.map(|route| route.ends.engine())
     }
 
-    pub(super) fn reload_writer(&mut self) {
-        if let Some(writer) = &mut self.writer {
+    pub(super) fn reload_writer(&mut self, index: usize) {
+        if let Some((writer, _)) = self.writers.get_mut(index) {
             writer.reload();
-            self.start_path();
+            self.start_path(index);
         }
     }
 
-    pub(super) fn reload_reader(&mut self, reader: usize) {
+    /// Closes a writer until its next reload.
+    pub(super) fn disable_writer(&self, index: usize) {
+        self.writers[index].0.ends.close();
+    }
+
+    pub(super) fn reload_reader(&mut self, reader: usize, spec: &Arc<RouteSpec>) {
+        self.readers[reader].spec = Arc::clone(spec);
         self.readers[reader].reload();
         let edited = reader_of_path(&self.readers[reader]);
         self.published

@@ -76,6 +76,8 @@ struct Leg {
 
 #[derive(Debug)]
 pub(super) struct Message {
+    /// The index of its source.
+    source: usize,
     pub(super) topic: usize,
     pub(super) sender: Sender,
     pub(super) is_malformed: bool,
@@ -84,6 +86,8 @@ pub(super) struct Message {
     repeats: u32,
     /// Whether the gateway crashed while it may have had the only copy in memory.
     was_in_crash: bool,
+    /// Whether the plan of the readers has changed since it was offered.
+    was_replanned: bool,
     legs: [Leg; MAX_READERS],
 }
 
@@ -130,14 +134,22 @@ impl Oracle {
         Err(Violation { promise, evidence })
     }
 
-    pub(super) fn published(&mut self, topic: usize, sender: Sender, is_malformed: bool) {
+    pub(super) fn published(
+        &mut self,
+        source: usize,
+        topic: usize,
+        sender: Sender,
+        is_malformed: bool,
+    ) {
         self.messages.push(Message {
+            source,
             topic,
             sender,
             is_malformed,
             offered_at: None,
             repeats: 0,
             was_in_crash: false,
+            was_replanned: false,
             legs: Default::default(),
         });
     }
@@ -153,6 +165,12 @@ impl Oracle {
         let messages = self.messages.iter_mut();
         for message in messages.filter(|message| message.offered_at.is_some()) {
             message.repeats += 1;
+        }
+    }
+
+    pub(super) fn reader_replanned(&mut self) {
+        for message in &mut self.messages {
+            message.was_replanned |= message.offered_at.is_some();
         }
     }
 
@@ -219,11 +237,14 @@ impl Oracle {
             || matches!(self.kind.lifetime, Lifetime::Timeout(_));
         let has_overtaken = |later: &Message| {
             later.topic == message.topic
+                && later.source == message.source
                 && later.sender == message.sender
                 && later.legs[reader].arrivals > 0
         };
         let is_in_order = !self.messages[number + 1..].iter().any(has_overtaken);
-        let holds = leg.arrivals > 1 || may_have_been_given_up || is_in_order;
+        // A reader that has become at-most-once lets new messages pass its backlog.
+        let may_be_passed = message.was_replanned && message.sender == Sender::AcceptsLoss;
+        let holds = leg.arrivals > 1 || may_be_passed || may_have_been_given_up || is_in_order;
         self.require(holds, Promise::TopicsKeepTheirOrder, number)
     }
 

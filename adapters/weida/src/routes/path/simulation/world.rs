@@ -10,8 +10,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 use weida_engine::adapter::{Flow, LossPolicy, OwnPath, RouteSpec, SinkCaps, SourceCaps};
 use weida_engine::engine::{
-    DeadLetterTarget, Lifetime, PlanKind, RouteSettings, RouteStore as _, SpoolPlan, Unroutable,
-    UnroutableBasis,
+    DeadLetterTarget, Lifetime, Overflow, PlanKind, Policy, RouteSettings, RouteStore as _,
+    SpoolPlan, Unroutable, UnroutableBasis,
 };
 use weida_engine::{
     AckAction, ConnectionState, Delivery, DeliveryPlan, DropCause, Envelope, Keeps, Outcome,
@@ -28,6 +28,7 @@ const RECOVERY_STEPS: u32 = 1200;
 /// The most unacknowledged messages of the source.
 const WINDOW: usize = 20;
 const TOPICS: usize = 4;
+const TICK_PERIOD: Duration = Duration::from_secs(1);
 
 /// A wrong plan that the gateway gets, to test the oracle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +42,7 @@ pub(super) enum Fault {
     WriterDoesNotWait,
     ReaderNeverSpools,
     ReaderAlwaysSpools,
+    BacklogFollowsWriters,
 }
 
 impl Fault {
@@ -49,6 +51,7 @@ impl Fault {
         let kind = setup.kind;
         let blocks = kind.spool == SpoolPlan::TO_UNBLOCK && kind.plan.best().is_kept();
         match self {
+            Self::BacklogFollowsWriters => setup.has_several_writers,
             Self::ReaderAlwaysSpools => setup.has_path && setup.is_calm && blocks,
             Self::ReaderNeverSpools | Self::WriterDoesNotWait => {
                 setup.has_path && !setup.is_calm && blocks
@@ -80,18 +83,34 @@ impl Fault {
 
 /// The part of a deployment that follows from its seed's number, so that none is left out.
 #[derive(Debug, Clone, Copy)]
-struct Setup {
+pub(super) struct Setup {
     kind: PlanKind,
     has_path: bool,
+    has_several_writers: bool,
     is_calm: bool,
 }
 
 impl Setup {
-    fn of(seed: u64) -> Self {
+    /// Every acknowledged message has to arrive, whichever writers remain.
+    pub(super) const SEVERAL_WRITERS: Self = Self {
+        kind: PlanKind {
+            plan: DeliveryPlan::AtLeastOnce(Keeps::Acknowledged),
+            spool: SpoolPlan::TO_UNBLOCK,
+            overflow: Overflow::Block,
+            on_unroutable: Unroutable::Retry,
+            lifetime: Lifetime::Unlimited,
+        },
+        has_path: true,
+        has_several_writers: true,
+        is_calm: false,
+    };
+
+    pub(super) fn of(seed: u64) -> Self {
         let kinds = PlanKind::simulated();
         Self {
             kind: kinds[(seed / SEEDS_PER_KIND) as usize % kinds.len()],
             has_path: seed % 2 == 1,
+            has_several_writers: false,
             is_calm: seed % SEEDS_PER_KIND >= 2,
         }
     }
@@ -104,6 +123,16 @@ enum SourceType {
     Mqtt,
     /// A subscription without acknowledgements.
     Live,
+    Timer,
+}
+
+struct Source {
+    source_type: SourceType,
+    /// `None` while its writer is disabled.
+    handle: Option<SourceHandle>,
+    /// The messages that the source has yet to send, and those that it waits for.
+    ready: BTreeSet<usize>,
+    unacknowledged: BTreeSet<usize>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -127,15 +156,13 @@ pub(super) struct World {
     trace: bool,
     started_at: Instant,
     setup: Setup,
-    source_type: SourceType,
-    writer: Option<Deployed>,
+    fault: Option<Fault>,
+    buffer: usize,
+    writers: Vec<Deployed>,
     readers: Vec<Deployed>,
     gateway: Gateway,
     oracle: Oracle,
-    source: SourceHandle,
-    /// The messages that the source has yet to send, and those that it waits for.
-    ready: BTreeSet<usize>,
-    unacknowledged: BTreeSet<usize>,
+    sources: Vec<Source>,
     destinations: Vec<Destination>,
 }
 
@@ -154,6 +181,7 @@ fn route(name: &str, kind: PlanKind, source_type: SourceType, buffer_messages: u
         SourceType::Queue => Flow::Queue,
         SourceType::Mqtt => Flow::Discards,
         SourceType::Live => Flow::Unpaced,
+        SourceType::Timer => Flow::Ticks(TICK_PERIOD),
     };
     let settings = RouteSettings {
         plan: kind.plan,
@@ -164,7 +192,8 @@ fn route(name: &str, kind: PlanKind, source_type: SourceType, buffer_messages: u
         lifetime: kind.lifetime,
         source_is_queue: source.origin.flow.is_queue(),
         acks_in_order: source_type == SourceType::Mqtt,
-        can_spool: true,
+        tick_period: source.origin.flow.tick_period(),
+        can_spool: source_type != SourceType::Timer,
         dead_letter: DeadLetterTarget::Store,
         buffer_messages,
         max_in_flight: 8,
@@ -190,6 +219,69 @@ const fn writer_kind(kind: PlanKind) -> PlanKind {
     }
 }
 
+/// Returns the plan that the gateway gives to a route from this source beside other writers.
+const fn default_kind(source_type: SourceType) -> PlanKind {
+    let kind = Setup::SEVERAL_WRITERS.kind;
+    match source_type {
+        SourceType::Queue => kind,
+        SourceType::Mqtt => PlanKind {
+            spool: SpoolPlan::DEFAULT,
+            ..kind
+        },
+        SourceType::Live | SourceType::Timer => PlanKind {
+            plan: DeliveryPlan::AtMostOnce,
+            overflow: Overflow::DropNewest,
+            on_unroutable: Unroutable::Drop,
+            ..kind
+        },
+    }
+}
+
+/// Returns the plan of a reader whose enabled writers have these sources.
+fn reader(
+    index: usize,
+    setup: Setup,
+    fault: Option<Fault>,
+    sources: &[SourceType],
+    buffer: usize,
+) -> RouteSpec {
+    use SourceType::{Live, Mqtt, Queue, Timer};
+
+    let strongest = [Mqtt, Queue, Live, Timer]
+        .into_iter()
+        .find(|source| sources.contains(source));
+    let source_type = strongest.unwrap_or(Queue);
+    let own_kind = fault.map_or(setup.kind, |fault| fault.distort(setup.kind));
+    let kind = if setup.has_several_writers {
+        default_kind(source_type)
+    } else {
+        own_kind
+    };
+    let mut spec = route(&format!("reader-{index}"), kind, source_type, buffer);
+    let topics = (0..TOPICS).filter(|topic| oracle::matches(index, *topic));
+    spec.route.filters = topics.map(|topic| topic.to_string()).collect();
+    spec.source.own_path = setup.has_path.then_some(OwnPath::Published);
+    spec.spools_for_other_readers = fault != Some(Fault::ReaderNeverSpools);
+    spec.settings.own_policy = setup.has_path.then(|| Policy {
+        plan: own_kind.plan,
+        on_unroutable: own_kind.on_unroutable,
+        ..spec.settings.policy()
+    });
+    if setup.has_several_writers && kind.plan == DeliveryPlan::AtMostOnce {
+        spec.settings.dead_letter = DeadLetterTarget::Discard;
+    }
+    match fault {
+        Some(Fault::WriterDoesNotWait) => {
+            spec.loss = LossPolicy::Accept;
+            spec.settings.own_policy = None;
+        }
+        Some(Fault::ReaderAlwaysSpools) => spec.settings.spool = SpoolPlan::SPILL,
+        Some(Fault::BacklogFollowsWriters) => spec.settings.own_policy = None,
+        _ => {}
+    }
+    spec
+}
+
 fn deploy(spec: RouteSpec) -> Deployed {
     Deployed {
         spec: Arc::new(spec),
@@ -198,18 +290,26 @@ fn deploy(spec: RouteSpec) -> Deployed {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, fault: Option<Fault>, trace: bool) -> Self {
+    pub(super) fn new(seed: u64, setup: Setup, fault: Option<Fault>, trace: bool) -> Self {
+        use SourceType::{Live, Mqtt, Queue, Timer};
+
         let mut random = StdRng::seed_from_u64(seed);
-        let setup = Setup::of(seed);
         let kind = fault.map_or(setup.kind, |fault| fault.distort(setup.kind));
-        let source_type = match setup.kind.plan {
-            DeliveryPlan::AtMostOnce => SourceType::Live,
-            _ if kind.spool.while_stopped => SourceType::Mqtt,
-            plan if plan.keeps_all() && random.random_bool(0.5) => SourceType::Live,
-            DeliveryPlan::AtLeastOnce(_) | DeliveryPlan::UntilSent(_) => SourceType::Queue,
+        let source_types = match setup.kind.plan {
+            _ if setup.has_several_writers => {
+                let others = (0..2).map(|_| [Queue, Mqtt, Live, Timer][random.random_range(0..4)]);
+                [[Queue, Mqtt][seed as usize % 2]]
+                    .into_iter()
+                    .chain(others)
+                    .collect()
+            }
+            DeliveryPlan::AtMostOnce => vec![Live],
+            _ if kind.spool.while_stopped => vec![Mqtt],
+            plan if plan.keeps_all() && random.random_bool(0.5) => vec![Live],
+            DeliveryPlan::AtLeastOnce(_) | DeliveryPlan::UntilSent(_) => vec![Queue],
         };
         // A full route may drop what has no acknowledgement.
-        let may_fill = source_type == SourceType::Queue || !setup.is_calm;
+        let may_fill = source_types == [Queue] || !setup.is_calm;
         let buffer = if may_fill {
             random.random_range(4..40)
         } else {
@@ -220,47 +320,58 @@ impl World {
         } else {
             1
         };
-        let reader = |index: usize| {
-            let mut spec = route(&format!("reader-{index}"), kind, source_type, buffer);
-            let topics = (0..TOPICS).filter(|topic| oracle::matches(index, *topic));
-            spec.route.filters = topics.map(|topic| topic.to_string()).collect();
-            spec.source.own_path = setup.has_path.then_some(OwnPath::Published);
-            spec.spools_for_other_readers = fault != Some(Fault::ReaderNeverSpools);
-            if fault == Some(Fault::WriterDoesNotWait) {
-                spec.loss = LossPolicy::Accept;
-            }
-            if fault == Some(Fault::ReaderAlwaysSpools) {
-                spec.settings.spool = SpoolPlan::SPILL;
-            }
-            deploy(spec)
+        let readers =
+            (0..count).map(|index| deploy(reader(index, setup, fault, &source_types, buffer)));
+        let readers = Vec::from_iter(readers);
+        let mut writers = Vec::new();
+        let written = if setup.has_path {
+            &source_types[..]
+        } else {
+            &[]
         };
-        let readers = Vec::from_iter((0..count).map(reader));
-        let writer = route("writer", writer_kind(kind), source_type, buffer);
-        let writer = setup.has_path.then(|| deploy(writer));
-        let gateway = Gateway::start(writer.as_ref(), &readers);
+        for (index, source_type) in written.iter().enumerate() {
+            let kind = if setup.has_several_writers {
+                default_kind(*source_type)
+            } else {
+                kind
+            };
+            let name = format!("writer-{index}");
+            let mut spec = route(&name, writer_kind(kind), *source_type, buffer);
+            spec.settings.unroutable_basis = UnroutableBasis::Readers;
+            writers.push(deploy(spec));
+        }
+        let gateway = Gateway::start(&writers, &readers);
         let destinations = (0..count).map(|index| Destination {
             sink: gateway.sink(index),
             state: State::Up,
             speed: random.random_range(1..8),
             wire: Vec::new(),
         });
+        let sources = source_types
+            .iter()
+            .enumerate()
+            .map(|(index, source_type)| Source {
+                source_type: *source_type,
+                handle: Some(gateway.source(index)),
+                ready: BTreeSet::new(),
+                unacknowledged: BTreeSet::new(),
+            });
         let world = Self {
             destinations: destinations.collect(),
-            source: gateway.source(),
+            sources: sources.collect(),
             oracle: Oracle::new(setup.kind, setup.is_calm),
-            ready: BTreeSet::new(),
-            unacknowledged: BTreeSet::new(),
             started_at: Instant::now(),
             random,
             trace,
             setup,
-            source_type,
-            writer,
+            fault,
+            buffer,
+            writers,
             readers,
             gateway,
         };
         world.log(format_args!(
-            "{setup:?} {source_type:?}, {count} readers, buffer {buffer}"
+            "{setup:?} {source_types:?}, {count} readers, buffer {buffer}"
         ));
         world
     }
@@ -272,8 +383,10 @@ impl World {
     }
 
     pub(super) async fn random_step(&mut self) -> Result<(), Violation> {
-        if self.random.random_bool(0.04) {
-            self.publish();
+        for source in 0..self.sources.len() {
+            if self.random.random_bool(0.04) {
+                self.publish(source);
+            }
         }
         let reader = self.random.random_range(0..self.readers.len());
         match self.random.random_range(0..100) {
@@ -287,25 +400,25 @@ impl World {
                 self.log(format_args!("reader {reader} paused: {is_paused}"));
                 self.gateway.reader(reader).set_paused(is_paused);
             }
-            11 => {
+            11 if self.sources[0].handle.is_some() => {
                 self.log(format_args!("reload the writer"));
-                self.gateway.reload_writer();
+                self.gateway.reload_writer(0);
                 if self.setup.has_path {
                     self.oracle.writer_edited();
                 }
             }
-            12 => {
-                self.log(format_args!("reload reader {reader}"));
-                self.drop_connection(reader)?;
-                self.gateway.reload_reader(reader);
-                self.connect(reader);
-            }
+            12 => self.reload_reader(reader)?,
             13 => self.crash()?,
             14..16 => {
                 let seconds = [2, 7, 12, 70][self.random.random_range(0..4)];
                 self.step().await?;
                 sleep(Duration::from_secs(seconds)).await;
             }
+            16..19 if self.setup.has_several_writers => {
+                let writer = self.random.random_range(0..self.writers.len());
+                self.toggle_writer(writer)?;
+            }
+            19..21 if self.setup.has_several_writers => self.crash()?,
             _ => {}
         }
         self.step().await
@@ -320,7 +433,7 @@ impl World {
         let state = [State::Down, State::Silent][self.random.random_range(0..2)];
         self.set_state(0, state)?;
         for _ in 0..4 {
-            self.publish();
+            self.publish(0);
         }
         self.eventually(|world| {
             let mut others = 1..world.readers.len();
@@ -337,12 +450,16 @@ impl World {
     pub(super) async fn finish(&mut self) -> Result<(), Violation> {
         self.repair()?;
         self.eventually(|world| {
-            let mut left = world.ready.len() + world.unacknowledged.len() + world.rows();
+            let mut left = world.rows();
+            for source in &world.sources {
+                left += source.ready.len() + source.unacknowledged.len();
+                left += source.handle.as_ref().map_or(0, SourceHandle::backlog);
+            }
             for counters in world.gateway.engines().map(|engine| engine.counters()) {
                 left += (counters.queued + counters.in_flight) as usize;
                 left += counters.difference().unsigned_abs() as usize;
             }
-            if left + world.source.backlog() > 0 {
+            if left > 0 {
                 return Err(Violation {
                     promise: Promise::EverythingFinishes,
                     evidence: format!("{left} messages"),
@@ -378,8 +495,49 @@ impl World {
         check(self)
     }
 
+    fn reload_reader(&mut self, reader: usize) -> Result<(), Violation> {
+        self.log(format_args!("reload reader {reader}"));
+        self.drop_connection(reader)?;
+        self.gateway
+            .reload_reader(reader, &self.readers[reader].spec);
+        self.connect(reader);
+        Ok(())
+    }
+
+    /// Disables or enables a writer. The plans of the readers follow.
+    fn toggle_writer(&mut self, writer: usize) -> Result<(), Violation> {
+        let source = &mut self.sources[writer];
+        if source.handle.take().is_some() {
+            source.ready.append(&mut source.unacknowledged);
+            self.gateway.disable_writer(writer);
+        } else {
+            self.gateway.reload_writer(writer);
+            source.handle = Some(self.gateway.source(writer));
+        }
+        self.oracle.writer_edited();
+        let enabled = self.sources.iter().filter(|source| source.handle.is_some());
+        let enabled = Vec::from_iter(enabled.map(|source| source.source_type));
+        self.log(format_args!(
+            "toggle writer {writer}, which leaves {enabled:?}"
+        ));
+        for index in 0..self.readers.len() {
+            let spec = reader(index, self.setup, self.fault, &enabled, self.buffer);
+            if spec != *self.readers[index].spec {
+                self.readers[index].spec = Arc::new(spec);
+                self.oracle.reader_replanned();
+                self.reload_reader(index)?;
+            }
+        }
+        Ok(())
+    }
+
     fn repair(&mut self) -> Result<(), Violation> {
         self.log(format_args!("repair"));
+        for writer in 0..self.writers.len() {
+            if self.sources[writer].handle.is_none() {
+                self.toggle_writer(writer)?;
+            }
+        }
         for reader in 0..self.readers.len() {
             self.gateway.reader(reader).set_paused(false);
             self.set_state(reader, State::Up)?;
@@ -390,7 +548,7 @@ impl World {
     fn read_dead_letters(&mut self) -> Result<(), Violation> {
         let readers = self.readers.iter().enumerate();
         let readers = readers.map(|(index, route)| (Some(index), route));
-        for (reader, route) in readers.chain(self.writer.iter().map(|route| (None, route))) {
+        for (reader, route) in readers.chain(self.writers.iter().map(|route| (None, route))) {
             for letter in route.store.dead_letters() {
                 self.oracle
                     .dead_letter(reader, number_of(&letter.envelope), letter.cause)?;
@@ -400,17 +558,19 @@ impl World {
     }
 
     fn rows(&self) -> usize {
-        let routes = self.writer.iter().chain(&self.readers);
+        let routes = self.writers.iter().chain(&self.readers);
         routes
             .map(|route| route.store.recovered().messages as usize)
             .sum()
     }
 
-    fn publish(&mut self) {
+    fn publish(&mut self, source: usize) {
         let max = if self.setup.is_calm { 16 } else { 24 };
         for _ in 0..self.random.random_range(1..max) {
             let is_rare = self.random.random_bool(0.25);
-            let sender = match self.source_type {
+            let sender = match self.sources[source].source_type {
+                SourceType::Timer => Sender::AcceptsLoss,
+                SourceType::Live if self.setup.has_several_writers => Sender::AcceptsLoss,
                 SourceType::Mqtt | SourceType::Live if is_rare => Sender::AcceptsLoss,
                 SourceType::Queue | SourceType::Mqtt => Sender::Redelivers,
                 SourceType::Live => Sender::Forgets,
@@ -419,19 +579,24 @@ impl World {
             let topic = self
                 .random
                 .random_range(0..TOPICS - usize::from(!self.setup.has_path));
-            self.ready.insert(self.oracle.messages.len());
+            self.sources[source]
+                .ready
+                .insert(self.oracle.messages.len());
             self.oracle
-                .published(topic, sender, self.random.random_bool(0.04));
+                .published(source, topic, sender, self.random.random_bool(0.04));
         }
     }
 
     async fn step(&mut self) -> Result<(), Violation> {
-        self.run_source();
+        for source in 0..self.sources.len() {
+            self.run_source(source);
+        }
         for reader in 0..self.destinations.len() {
             self.run_destination(reader)?;
         }
         sleep(STEP).await;
-        let waits = self.source_type == SourceType::Queue && !self.setup.kind.spool.takes_late();
+        let waits =
+            self.sources[0].source_type == SourceType::Queue && !self.setup.kind.spool.takes_late();
         if waits && self.setup.is_calm && self.rows() > 0 {
             return Err(Violation {
                 promise: Promise::BacklogStaysAtSource,
@@ -441,42 +606,50 @@ impl World {
         Ok(())
     }
 
-    fn run_source(&mut self) {
+    fn run_source(&mut self, index: usize) {
+        let Some(mut handle) = self.sources[index].handle.take() else {
+            return;
+        };
+        let source_type = self.sources[index].source_type;
         let is_suspended =
-            |world: &Self| world.source_type == SourceType::Queue && world.source.is_suspended();
-        while self.unacknowledged.len() < WINDOW
-            && !is_suspended(self)
-            && let Some(number) = self.ready.pop_first()
+            |handle: &SourceHandle| source_type == SourceType::Queue && handle.is_suspended();
+        while self.sources[index].unacknowledged.len() < WINDOW
+            && !is_suspended(&handle)
+            && let Some(number) = self.sources[index].ready.pop_first()
         {
-            self.offer(number);
+            self.offer(index, &mut handle, number);
         }
         let mut acks = Vec::new();
-        self.source.acks(&mut acks).now_or_never();
-        let mut must_close = is_suspended(self);
+        handle.acks(&mut acks).now_or_never();
+        let mut must_close = is_suspended(&handle);
         for ack in acks {
             self.log(format_args!("{ack:?}"));
             if ack.action == AckAction::Requeue {
                 must_close = true;
             } else {
-                self.unacknowledged.remove(&(ack.tag as usize));
+                self.sources[index]
+                    .unacknowledged
+                    .remove(&(ack.tag as usize));
             }
         }
-        if must_close && !self.unacknowledged.is_empty() {
-            self.log(format_args!("the source takes its messages back"));
-            self.source.reset();
-            self.ready.append(&mut self.unacknowledged);
+        if must_close && !self.sources[index].unacknowledged.is_empty() {
+            self.log(format_args!("source {index} takes its messages back"));
+            handle.reset();
+            let source = &mut self.sources[index];
+            source.ready.append(&mut source.unacknowledged);
         }
-        if self.source_type == SourceType::Mqtt {
-            self.source
-                .report_window(self.unacknowledged.len(), Some(WINDOW));
+        let source = &mut self.sources[index];
+        if source_type == SourceType::Mqtt {
+            handle.report_window(source.unacknowledged.len(), Some(WINDOW));
         }
+        source.handle = Some(handle);
     }
 
-    fn offer(&mut self, number: usize) {
+    fn offer(&mut self, source: usize, handle: &mut SourceHandle, number: usize) {
         self.oracle.offered(number);
         let message = &self.oracle.messages[number];
         self.log(format_args!(
-            "offer {number}: topic {}, {:?}",
+            "source {source} offers {number}: topic {}, {:?}",
             message.topic, message.sender
         ));
         let topic = Topic::new(&WEIDA, message.topic.to_string());
@@ -489,10 +662,9 @@ impl World {
         };
         let is_acknowledged = message.sender == Sender::Redelivers;
         if is_acknowledged {
-            self.unacknowledged.insert(number);
+            self.sources[source].unacknowledged.insert(number);
         }
-        self.source
-            .push(is_acknowledged.then_some(number as u64), envelope);
+        handle.push(is_acknowledged.then_some(number as u64), envelope);
     }
 
     /// Answers the messages of the last step, and takes the next ones.
@@ -586,13 +758,18 @@ impl World {
 
     fn crash(&mut self) -> Result<(), Violation> {
         self.log(format_args!("crash"));
-        self.gateway = Gateway::start(self.writer.as_ref(), &self.readers);
+        self.gateway = Gateway::start(&self.writers, &self.readers);
         for reader in 0..self.readers.len() {
             self.drop_connection(reader)?;
             self.connect(reader);
         }
-        self.source = self.gateway.source();
-        self.ready.append(&mut self.unacknowledged);
+        for (index, source) in self.sources.iter_mut().enumerate() {
+            source.ready.append(&mut source.unacknowledged);
+            match &mut source.handle {
+                Some(handle) => *handle = self.gateway.source(index),
+                None => self.gateway.disable_writer(index),
+            }
+        }
         self.oracle.crashed();
         Ok(())
     }
