@@ -50,6 +50,7 @@ mod window;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
 pub(crate) use self::complete::{OutcomeClass, action, classify};
@@ -158,6 +159,8 @@ pub(crate) struct RouteCore {
     has_store: bool,
     /// Whether a message may have been queued without a row since the route last spilled.
     has_unspooled_entries: bool,
+    /// The keys of the messages that were then left without a row, because their source waits.
+    unspooled_keys: FxHashSet<u64>,
     /// Set if the route has fallen behind its sources.
     behind: Option<Behind>,
     /// The sites that had more than their share of the skipped rows at the last tick.
@@ -441,6 +444,7 @@ impl RouteCore {
             retry_budget: RetryBudget::default(),
             has_store,
             has_unspooled_entries: false,
+            unspooled_keys: FxHashSet::default(),
             behind: None,
             crowding_sites: Vec::new(),
             spool_locks: 0,

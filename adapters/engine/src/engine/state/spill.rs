@@ -154,9 +154,7 @@ impl RouteCore {
         let needs_row = |entry: &Entry| {
             self.may_get_row(entry) && self.reason_in_memory(entry, &unanswered, now).is_some()
         };
-        for index in self.entries.select(needs_row) {
-            self.request_row(index);
-        }
+        self.request_rows_in_order(&self.entries.select(needs_row));
     }
 
     /// Starts or extends the period in which messages count as late when they arrive. Otherwise the
