@@ -23,12 +23,6 @@ use crate::state::{
 };
 use weida_net::DisconnectKind;
 
-/// Maximum number of topic aliases in messages to the broker.
-///
-/// CONNECT allows the broker none. After a reconnect, Artemis can use an alias that it set on the
-/// previous connection, and the topic of such a message is unknown.
-const TOPIC_ALIAS_MAXIMUM: u16 = 16;
-
 /// Payloads up to this size are read even if they exceed their route's share of the memory, so that
 /// their dead letters are complete.
 const MIN_READ_BYTES: usize = 8 << 20;
@@ -96,7 +90,6 @@ where
     let limits = ClientLimits {
         max_packet_bytes: max_packet(max_read_bytes),
         max_inflight: broker.max_inflight,
-        topic_aliases: TOPIC_ALIAS_MAXIMUM,
     };
     let mut connection = ClientConnection::new(&connect, limits, Instant::now().into_std());
     let connect = Packet::Connect(Box::new(connect));

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 
 use super::heartbeat::{Heartbeat, HeartbeatAction};
-use super::{InboundQuota, OutboundAliases, QuotaCheck};
+use super::{InboundQuota, QuotaCheck};
 use crate::codec::{
     Ack, Connack, Connect, Decoded, Decoder, Disconnect, EncodeError, Encoder, Limits, Packet,
     PacketId, PacketType, PayloadSkipper, Publish, PublishRef, QoS, ReasonCode, SizeCheck, Suback,
@@ -30,8 +30,6 @@ pub struct ClientLimits {
     pub max_packet_bytes: NonZeroU32,
     /// Maximum number of outgoing messages in flight. A 5.0 server's Receive Maximum may lower it.
     pub max_inflight: u16,
-    /// Maximum number of outgoing topic aliases. The server may lower it.
-    pub topic_aliases: u16,
 }
 
 /// Connection parameters from the server's CONNACK, with defaults for absent properties.
@@ -144,7 +142,6 @@ enum Phase {
 struct Established {
     encoder: Encoder,
     heartbeat: Heartbeat,
-    outbound_aliases: OutboundAliases,
     quota: InboundQuota,
 }
 
@@ -293,14 +290,6 @@ impl ClientConnection {
             return ServerEvent::Refused(connack);
         }
         let negotiated = self.negotiate(&connack);
-        let properties = &connack.properties;
-        // Artemis keeps aliases in the session, which the previous connection may still change.
-        let aliases = if negotiated.is_artemis {
-            0
-        } else {
-            let offered = properties.topic_alias_maximum.unwrap_or_default();
-            offered.min(self.limits.topic_aliases)
-        };
         self.phase = Phase::Connected(Box::new(Established {
             encoder: Encoder {
                 version: negotiated.version,
@@ -308,7 +297,6 @@ impl ClientConnection {
                 problem_information: true,
             },
             heartbeat: Heartbeat::new(negotiated.keep_alive_secs, now),
-            outbound_aliases: OutboundAliases::new(aliases),
             // Under load, Mosquitto 2.0.11 exceeds the client's Receive Maximum. Disconnecting
             // would make it resend everything, so the driver applies its own bound instead.
             quota: InboundQuota::default(),
@@ -362,25 +350,30 @@ impl ClientConnection {
         }
     }
 
-    /// Encodes a PUBLISH, using topic aliases and respecting the server's Maximum Packet Size. The
-    /// caller assigns the packet identifier.
+    /// Encodes a PUBLISH, respecting the server's Maximum Packet Size. The caller assigns the packet
+    /// identifier.
+    ///
+    /// It uses no topic alias. NanoMQ resolves aliases in parallel, and Artemis shares them with the
+    /// previous connection, so a message could arrive under another topic.
     ///
     /// # Errors
     ///
-    /// On [`EncodeError`], nothing is written and no alias is assigned.
+    /// On [`EncodeError`], nothing is written.
     pub fn publish<'a>(
-        &mut self,
+        &self,
         publish: impl Into<PublishRef<'a>>,
         dst: &mut BytesMut,
     ) -> Result<usize, EncodeError> {
-        let Phase::Connected(established) = &mut self.phase else {
+        let Phase::Connected(established) = &self.phase else {
             return Err(EncodeError::NotInVersion {
                 packet: PacketType::Publish,
             });
         };
-        established
-            .outbound_aliases
-            .write(&established.encoder, publish.into(), dst)
+        let publish = PublishRef {
+            topic_alias: None,
+            ..publish.into()
+        };
+        established.encoder.encode_publish(publish, dst)
     }
 
     /// Encodes any packet other than PUBLISH.
@@ -463,7 +456,8 @@ impl ClientConnection {
 
 impl Established {
     fn on_publish(&mut self, mut publish: Publish) -> ServerEvent {
-        // The client allows no aliases. One that comes with its topic does no harm.
+        // The client allows no aliases, because Artemis can use one that it set on the previous
+        // connection. One that comes with its topic does no harm.
         let alias = publish.properties.topic_alias.take();
         let violation = match alias {
             Some(alias) if publish.topic.is_empty() => {

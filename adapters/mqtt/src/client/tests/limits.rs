@@ -100,7 +100,7 @@ async fn retaining_route_needs_retain_available() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn server_keep_alive_and_topic_alias_maximum_apply() {
+async fn server_keep_alive_applies_and_offered_topic_aliases_are_not_used() {
     let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 0));
     let (_, mut peer) = fixture.next_dial().await;
     peer.accept_with(|connack| {
@@ -108,11 +108,11 @@ async fn server_keep_alive_and_topic_alias_maximum_apply() {
         connack.properties.topic_alias_maximum = Some(1);
     })
     .await;
-    for has_alias in [false, true] {
+    for _ in 0..2 {
         drop(out.push(envelope("a", "1")).await);
         let publish = peer.expect_publish().await;
-        assert!(publish.properties.topic_alias.is_some());
-        assert_eq!(publish.topic.is_empty(), has_alias);
+        assert_eq!(publish.properties.topic_alias, None);
+        assert_eq!(publish.topic.as_str(), "a");
     }
     let start = Instant::now();
     // The broker stays silent: 12 s until the ping, and 6 s of timeout.
