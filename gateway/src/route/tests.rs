@@ -308,13 +308,13 @@ async fn full_spool_of_a_paused_route_is_discarded() {
 
 #[tokio::test(start_paused = true)]
 async fn timeout_expression_and_template_have_a_remedy() {
-    use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE, RAISE_TIMEOUT};
+    use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_NAME, CORRECT_TEMPLATE, RAISE_TIMEOUT};
 
     for (keys, remedy) in [
         ("timeout = '1s'", RAISE_TIMEOUT),
         ("transform = 'json.a'", CORRECT_EXPRESSION),
         ("ordering_key = '{meta.absent}'", CORRECT_TEMPLATE),
-        ("", CORRECT_TEMPLATE),
+        ("", CORRECT_NAME),
     ] {
         let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", keys);
         route.send("t", [1]).await;

@@ -56,6 +56,10 @@ pub const SEND_UNCOMPRESSED: &str = "A route cannot read a compressed payload. T
 /// A template gives no valid name for a message.
 pub const CORRECT_TEMPLATE: &str = "Give the route a template that suits these messages, or exclude \
                                     them with `when`. `weida-gateway tap {route}` shows them.";
+/// A message has no valid name at its destination, as when its routing key is empty.
+pub const CORRECT_NAME: &str = "Set `to.topic` (for some destinations `to.subject`, `to.address` or \
+                                `to.path`) to a name or template that suits these messages, or \
+                                exclude them with `when`. `weida-gateway tap {route}` shows them.";
 /// A listener does not accept the credentials of its clients.
 pub const ACCEPT_CREDENTIALS: &str = "Give the clients valid credentials, or change the listener's \
                                       login settings to accept those that they have.";
@@ -78,7 +82,7 @@ pub const fn for_outcome(outcome: &Outcome) -> Option<&'static str> {
         ),
         Outcome::Refused(Refusal::QueueFull) => Some(DRAIN_QUEUE),
         Outcome::Dropped(DropCause::Expired) => Some(RAISE_TIMEOUT),
-        Outcome::Dropped(DropCause::BadName | DropCause::NameTooLong) => Some(CORRECT_TEMPLATE),
+        Outcome::Dropped(DropCause::BadName | DropCause::NameTooLong) => Some(CORRECT_NAME),
         _ => None,
     }
 }

@@ -4,6 +4,7 @@ use std::{fmt, io};
 
 use data_encoding::HEXLOWER;
 use tracing::info;
+use weida_engine::Reason;
 use weida_engine::access::auth::{AdmitError, LoginError, Revocation};
 use weida_engine::metrics::RefusedOp;
 use weida_engine::{Rejection, Untrusted};
@@ -14,6 +15,13 @@ use crate::broker::auth::{ClientAddr, ClientCertificate};
 use crate::broker::session::ConnectionHandle;
 use crate::codec::{Connect, ReasonCode, UserProperties};
 use crate::metrics::{Operation, RejectionCause};
+
+/// Paho for Python ignores the Receive Maximum, and resends its whole backlog after each reconnect.
+const TOO_MANY_OPEN: Reason = Reason::advised(
+    "the client has more QoS 2 messages in flight than `mqtt.receive_maximum` allows",
+    "Raise the listener's `mqtt.receive_maximum` above the clients' backlog, or have them publish \
+     at QoS 1.",
+);
 
 /// The reason for rejecting a CONNECT.
 #[derive(Debug, Clone, Copy)]
@@ -117,6 +125,8 @@ impl ServerContext {
             address: client.session_ref().address.clone(),
             name: name.map(str::to_owned),
             response: Some(HexCode(rejection.reason).to_string()),
+            reason: (rejection.reason == ReasonCode::ReceiveMaximumExceeded)
+                .then_some(TOO_MANY_OPEN),
             ..Rejection::new(&self.name, op, rejection.cause.as_str())
         });
     }

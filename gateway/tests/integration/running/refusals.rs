@@ -252,3 +252,18 @@ fn hub_and_site_both_advise_to_restore_a_changed_key() {
     wait_until(|| advises_it(&listeners(&hub)[0]["recent_refusals"][0]["remedy"]));
     wait_until(|| advises_it(&site.get("routes/up")["remedy"]));
 }
+
+#[test]
+fn client_that_ignores_the_receive_maximum_is_shown_with_the_key() {
+    use weida_testkit::raw_mqtt::packet;
+
+    let gateway = BlockingGateway::run(MQTT);
+    let mut socket = connect(&listeners(&gateway)[0]);
+    let mut packets = packet(0x10, b"\0\x04MQTT\x05\x02\0\0\0\0\x01c");
+    for id in 1..=65 {
+        packets.extend(packet(0x34, &[0, 1, b't', 0, id, 0]));
+    }
+    socket.write_all(&packets).unwrap();
+    let remedy = || listeners(&gateway)[0]["recent_refusals"][0]["remedy"].to_string();
+    wait_until(|| remedy().contains("`mqtt.receive_maximum`"));
+}

@@ -1,12 +1,15 @@
 //! Incoming QoS 2 exchanges. Each packet identifier is delivered once, however often the client
 //! resends it.
 
+use weida_engine::metrics::RefusedOp;
+
 use super::super::acks::PendingAck;
+use super::super::rejection::ConnectRejection;
 use super::{CloseReason, ConnectionDriver};
 use crate::broker::session::{JournalToken, Qos2State};
 use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::{Packet, PacketId, QoS, ReasonCode};
-use crate::metrics::{CloseCause, RejectionCause};
+use crate::metrics::{CloseCause, Operation, RejectionCause};
 
 /// Classification of an incoming QoS 2 PUBLISH.
 pub(super) enum Qos2Arrival {
@@ -37,6 +40,17 @@ impl ConnectionDriver {
             Err(_) => {
                 // A client that never sends PUBREL must not exhaust memory.
                 let reason = ReasonCode::ReceiveMaximumExceeded;
+                self.server
+                    .metrics
+                    .refused(Operation::Publish, RejectionCause::Limit)
+                    .add(1);
+                let rejection = ConnectRejection::new(reason, RejectionCause::Limit);
+                self.server.record_rejection(
+                    &self.client_handle,
+                    RefusedOp::Publish,
+                    rejection,
+                    None,
+                );
                 return Err(CloseReason::with_code(CloseCause::ReceiveMaximum, reason));
             }
         })
