@@ -1,4 +1,5 @@
-//! Extracts the public key, the names and the dates from a certificate, without validating it.
+//! Extracts the public key, the names and the dates from a certificate or a revocation list, without
+//! validating it.
 //!
 //! `x509-cert` decodes only the fields that are needed. Its `Certificate` fails on oddities that
 //! rustls accepts and devices have, such as a padded serial number or a UUID as an identifier.
@@ -75,16 +76,21 @@ impl ClientCertificate {
     }
 }
 
-// The context-specific tags of RFC 5280 §4.1 and §4.2.1.6, and of RFC 4055 §3.1.
+// The context-specific tags of RFC 5280 §4.1, §4.2.1.6 and §5.1, and of RFC 4055 §3.1.
 const VERSION: u8 = 0xa0;
 const EXTENSIONS: u8 = 0xa3;
+const LIST_EXTENSIONS: u8 = 0xa0;
 const DNS_NAME: u8 = 0x82;
 const URI: u8 = 0x86;
 const PSS_HASH: u8 = 0xa0;
 
+/// The universal tag of an integer.
+const INTEGER: u8 = 0x02;
+
 /// The encoded fields of a `TBSCertificate` (RFC 5280 §4.1).
 struct Fields<'a> {
     has_version: bool,
+    serial: &'a [u8],
     issuer: &'a [u8],
     validity: &'a [u8],
     subject: &'a [u8],
@@ -99,9 +105,10 @@ impl<'a> Fields<'a> {
         if has_version {
             fields.remove(0);
         }
-        let [_serial, _algorithm, issuer, validity, subject, public_key] = *fields.first_chunk()?;
+        let [serial, _algorithm, issuer, validity, subject, public_key] = *fields.first_chunk()?;
         Some(Self {
             has_version,
+            serial,
             issuer,
             validity,
             subject,
@@ -121,6 +128,58 @@ impl<'a> Fields<'a> {
         let mut names = elements(extension.extn_value.as_bytes())?.into_iter();
         text(names.find_map(|name| tagged(name, DNS_NAME).or_else(|| tagged(name, URI)))?)
     }
+}
+
+/// The fields of a `CertificateList` (RFC 5280 §5.1), without their tags and lengths.
+pub(crate) struct ListFields<'a> {
+    pub(crate) has_version: bool,
+    pub(crate) issuer: &'a [u8],
+    pub(crate) this_update: SystemTime,
+    pub(crate) next_update: Option<SystemTime>,
+    /// The encoded number, or empty without one.
+    pub(crate) number: &'a [u8],
+    /// The scope of a list that covers only some of its issuer's certificates.
+    pub(crate) distribution_point: Option<&'a [u8]>,
+    /// The bytes that the signature covers.
+    pub(crate) signed: &'a [u8],
+    pub(crate) algorithm: &'a [u8],
+    pub(crate) signature: &'a [u8],
+}
+
+impl<'a> ListFields<'a> {
+    pub(crate) fn of(der: &'a [u8]) -> Option<Self> {
+        let [signed, algorithm, signature] = *elements(der)?.first_chunk()?;
+        let mut fields = elements(signed)?;
+        let has_version = tagged(fields.first()?, INTEGER).is_some();
+        if has_version {
+            fields.remove(0);
+        }
+        let [_algorithm, issuer, this_update] = *fields.first_chunk()?;
+        let extensions = tagged(fields.last()?, LIST_EXTENSIONS).and_then(elements);
+        let extension = |id| {
+            let mut all = extensions.iter().flatten();
+            let found = all.find(|der| identifier(der) == Some(id))?;
+            content(elements(found)?.last()?)
+        };
+        Some(Self {
+            has_version,
+            issuer: content(issuer)?,
+            this_update: time(this_update)?,
+            next_update: fields.get(3).and_then(|der| time(der)),
+            number: extension(rfc5280::ID_CE_CRL_NUMBER).unwrap_or_default(),
+            distribution_point: extension(rfc5280::ID_CE_ISSUING_DISTRIBUTION_POINT),
+            signed,
+            algorithm: content(algorithm)?,
+            // The first byte of a bit string counts its unused bits.
+            signature: content(signature)?.get(1..)?,
+        })
+    }
+}
+
+/// Returns the issuer and the serial number of a DER certificate, without their tags and lengths.
+pub(crate) fn serial_number(der: &[u8]) -> Option<(&[u8], &[u8])> {
+    let fields = Fields::of(der)?;
+    content(fields.issuer).zip(content(fields.serial))
 }
 
 /// Returns the `SubjectPublicKeyInfo` of a DER certificate of any version.

@@ -13,8 +13,8 @@ use weida_engine::report;
 
 use crate::certificate::{not_after, not_before};
 use crate::pin::Pin;
-use crate::tls::{certified_key, parse_pem};
-use crate::{BrokerUrl, Proxy, UrlError, UrlSyntax};
+use crate::tls::{certified_key, client_verifier, parse_pem, revocation_list_expiry};
+use crate::{BrokerUrl, Proxy, TlsError, UrlError, UrlSyntax};
 
 const DAY_SECONDS: u64 = 86_400;
 /// A certificate that expires sooner than this causes a warning.
@@ -174,8 +174,9 @@ pub fn server_tls(config: &ServerTlsConfig, section: &Section, out: &mut Diagnos
     const ADD_CA: &str = "set `client_ca_file` to the PEM file of the CA that signs client \
                           certificates";
     let verifies_clients = config.client_auth() != ClientAuth::None;
+    let mut is_readable = true;
     if let Some(path) = &config.client_ca_file {
-        certificates(path, section.value("client_ca_file"), out);
+        is_readable &= certificates(path, section.value("client_ca_file"), out).is_some();
         if !verifies_clients {
             let message = "`client_ca_file` has no effect with `client_auth = \"none\"`";
             let help = "remove `client_auth` to accept client certificates";
@@ -191,9 +192,37 @@ pub fn server_tls(config: &ServerTlsConfig, section: &Section, out: &mut Diagnos
             let message = "`client_crl_file` has no effect without `client_ca_file`";
             out.error("E028", &location, message, ADD_CA);
         }
-        pem::<CertificateRevocationListDer<'_>>(path, "revocation list", "X509 CRL", location, out);
+        if let Some(expiry) = revocation_list_expiry(path)
+            && expiry <= SystemTime::now()
+        {
+            let date = humantime::format_rfc3339_seconds(expiry).to_string();
+            report!(out, warning "W011" at &location,
+                "a revocation list in {} expired on {date:.10}", path.display();
+                help: "have the CA write a new list, with `openssl ca -gencrl`");
+        }
+        let lists: Option<Vec<CertificateRevocationListDer<'_>>> =
+            pem(path, "revocation list", "X509 CRL", location, out);
+        is_readable &= lists.is_some();
+    }
+    if is_readable {
+        check_verifier(config, section, out);
     }
     check_identity(&config.cert_file, &config.key_file, section, out);
+}
+
+/// Builds the verifier of client certificates, as the listener does.
+fn check_verifier(config: &ServerTlsConfig, section: &Section, out: &mut Diagnostics) {
+    let Err(error) = client_verifier(config) else {
+        return;
+    };
+    let (key, help) = if let TlsError::RevocationList { path, problem } = &error {
+        ("client_crl_file", problem.remedy(path))
+    } else {
+        let help =
+            "keep only valid CA certificates in the file, and at least one that is not revoked";
+        ("client_ca_file", help.to_owned())
+    };
+    out.unavailable("E025", section.value(key), error.to_string(), help);
 }
 
 fn check_identity(chain: &Path, key: &Path, section: &Section, out: &mut Diagnostics) {
@@ -249,7 +278,7 @@ pub fn key_pair(
     key_location: Location,
     out: &mut Diagnostics,
 ) {
-    let certificates = certificates(chain, chain_location, out);
+    let certificates = certificates(chain, chain_location.clone(), out);
     let keys: Option<Vec<PrivateKeyDer<'_>>> =
         pem(key, "private key", "PRIVATE KEY", key_location.clone(), out);
     let (Some(certificates), Some(mut keys)) = (certificates, keys) else {
@@ -259,9 +288,15 @@ pub fn key_pair(
     let key = key.display();
     match certified_key(certificates, keys.swap_remove(0)) {
         Ok(_) => {}
-        Err(rustls::Error::InconsistentKeys(_)) => report!(out, unavailable "E026" at key_location,
+        Err(error @ TlsError::ChainOrder(_)) => report!(out, unavailable "E026" at chain_location,
+            "cannot use {chain}: {error}";
+            help: "move that certificate to the start of the file, followed by its issuers"),
+        Err(TlsError::Rustls(rustls::Error::InconsistentKeys(_))) => {
+            report!(out, unavailable "E026"
+            at key_location,
             "{key} is not the private key of the certificate in {chain}";
-            help: "set `key_file` to the key that the certificate was issued for"),
+            help: "set `key_file` to the key that the certificate was issued for")
+        }
         Err(error) => report!(out, unavailable "E025" at key_location,
             "cannot use the key in {key}: {error}";
             help: "use an ECDSA (P-256, P-384 or P-521), Ed25519 or RSA (2048 to 8192 bits) key"),
@@ -277,8 +312,13 @@ fn pem<T: PemObject>(
     out: &mut Diagnostics,
 ) -> Option<Vec<T>> {
     let bytes = files::read_if_available(path, &location, out)?;
-    let report = |error: &crate::TlsError| {
-        let help = format!("use a complete, unencrypted PEM file with `-----BEGIN {label}-----`");
+    let report = |error: &TlsError| {
+        let help = if matches!(error, TlsError::EncryptedKey(_)) {
+            let path = path.display();
+            format!("decrypt it with `openssl pkey -in {path} -out plain.key`, and use that file")
+        } else {
+            format!("use a complete, unencrypted PEM file with `-----BEGIN {label}-----`")
+        };
         out.unavailable("E025", location, error.to_string(), help);
     };
     parse_pem(&bytes, path, expected).inspect_err(report).ok()

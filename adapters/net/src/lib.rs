@@ -63,7 +63,9 @@ pub use stream::Stream;
 #[cfg(feature = "test-util")]
 pub use tcp::set_host;
 pub use tcp::{configure_socket, connect_tcp, extend_backlog};
-pub use tls::{TlsError, authority_expiry, certificate_expiry, certificate_start};
+pub use tls::{
+    TlsError, authority_expiry, certificate_expiry, certificate_start, revocation_list_expiry,
+};
 pub use url::{
     BrokerUrl, UrlError, UrlParts, UrlSyntax, WebSocketSyntax, WebSocketTarget, percent_encode,
     split_url,

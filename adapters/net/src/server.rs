@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{Acceptor, ClientHello, ResolvesServerCertUsingSni, WebPkiClientVerifier};
-use rustls::{CertificateError, HandshakeKind, RootCertStore, ServerConfig};
+use rustls::{CertificateError, HandshakeKind, ServerConfig};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -20,13 +20,13 @@ use tokio_rustls::LazyConfigAcceptor;
 use tracing::error;
 use weida_engine::access::account::Account;
 use weida_engine::access::auth::Permit;
-use weida_engine::config::{ClientAuth, ServerTlsConfig};
+use weida_engine::config::ServerTlsConfig;
 
 pub(crate) use self::memory::HelloTooLong;
 use self::memory::{RecordMeter, TlsMemory};
 pub use self::stream::ServerStream;
 use crate::certificate::not_after;
-use crate::tls::{provider, read_certificates, read_identity, read_revocation_lists};
+use crate::tls::{client_verifier, provider, read_identity};
 use crate::{ClientCertificate, TlsError};
 
 /// How often the system time is compared with a certificate's expiry. The system time can jump,
@@ -76,39 +76,20 @@ impl ActiveTls {
     }
 
     fn load(config: &ServerTlsConfig, alpn: Vec<Vec<u8>>) -> Result<Self, TlsError> {
-        let mut trust = Sha256::new();
-        let verifier = match (config.client_auth(), &config.client_ca_file) {
-            (ClientAuth::None, _) | (_, None) => WebPkiClientVerifier::no_client_auth(),
-            (client_auth, Some(path)) => {
-                let mut roots = RootCertStore::empty();
-                for certificate in read_certificates(path)? {
-                    trust.update(&certificate);
-                    roots.add(certificate)?;
-                }
-                let mut verifier =
-                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-                if let Some(path) = &config.client_crl_file {
-                    let lists = read_revocation_lists(path)?;
-                    lists.iter().for_each(|list| trust.update(list));
-                    verifier = verifier.with_crls(lists);
-                }
-                if client_auth == ClientAuth::Optional {
-                    trust.update("optional");
-                    verifier = verifier.allow_unauthenticated();
-                }
-                verifier.build()?
-            }
-        };
+        let (verifier, trust) = client_verifier(config)?;
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(Arc::clone(&verifier))
             .with_cert_resolver(read_identity(&config.cert_file, &config.key_file)?);
         server.alpn_protocols = alpn;
         server.ticketer = Ticketer::new()?;
+        // rustls gives each TLS 1.3 ticket a nonce of 32 bytes. wolfSSL has room for 8 by default,
+        // and ends the connection. So only TLS 1.2 resumes sessions.
+        server.send_tls13_tickets = 0;
         Ok(Self {
             config: Arc::new(server),
             verifier,
-            trust: trust.finalize().into(),
+            trust,
             is_refusing: false,
         })
     }

@@ -3,6 +3,8 @@
 //! Every configuration offers TLS 1.2 and 1.3 with the `aws-lc-rs` provider. The process-wide
 //! default provider is neither used nor set.
 
+mod client_verifier;
+mod revocation;
 pub(crate) mod verifier;
 
 use std::io;
@@ -16,9 +18,11 @@ use rustls::server::VerifierBuilderError;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ConfigBuilder, InconsistentKeys, RootCertStore};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use weida_engine::config::{Alpn, ClientTlsConfig, MIB, files};
 
+pub(crate) use self::client_verifier::client_verifier;
+pub use self::revocation::{UnusableList, revocation_list_expiry};
 use self::verifier::BrokerVerifier;
 use crate::InvalidPin;
 use crate::certificate::{not_after, not_before, public_key};
@@ -41,6 +45,20 @@ pub enum TlsError {
         path: PathBuf,
         /// The kind of section, such as `certificate`.
         expected: &'static str,
+    },
+    /// A private key needs a passphrase.
+    #[error("the private key in {} is encrypted", .0.display())]
+    EncryptedKey(PathBuf),
+    /// The certificate of the private key is in the chain, but not at its start.
+    #[error("the chain is in the wrong order: the key's certificate is number {0}, not the first")]
+    ChainOrder(usize),
+    /// A revocation list that is in effect cannot be used.
+    #[error("cannot use a revocation list in {}: {problem}", path.display())]
+    RevocationList {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with the list.
+        problem: UnusableList,
     },
     /// A key or certificate is unusable.
     #[error("invalid certificate or key: {0}")]
@@ -129,15 +147,14 @@ pub(crate) fn read_identity(chain: &Path, key: &Path) -> Result<Arc<SingleCertAn
 pub(crate) fn certified_key(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-) -> Result<CertifiedKey, rustls::Error> {
+) -> Result<CertifiedKey, TlsError> {
     let key = provider().key_provider.load_private_key(key)?;
-    let certified = chain
-        .first()
-        .and_then(|certificate| public_key(certificate));
-    if key.public_key().as_deref() == certified {
-        Ok(CertifiedKey::new(chain, key))
-    } else {
-        Err(InconsistentKeys::KeyMismatch.into())
+    let is_of_key =
+        |certificate: &CertificateDer<'_>| key.public_key().as_deref() == public_key(certificate);
+    match chain.iter().position(is_of_key) {
+        Some(0) => Ok(CertifiedKey::new(chain, key)),
+        Some(index) => Err(TlsError::ChainOrder(index + 1)),
+        None => Err(TlsError::Rustls(InconsistentKeys::KeyMismatch.into())),
     }
 }
 
@@ -157,12 +174,6 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tl
 /// Fails if the file is unreadable, malformed, or has no private key.
 pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     Ok(read_pem(path, "private key")?.swap_remove(0))
-}
-
-pub(crate) fn read_revocation_lists(
-    path: &Path,
-) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    read_pem(path, "revocation list")
 }
 
 fn read_roots(path: &Path) -> Result<RootCertStore, TlsError> {
@@ -189,6 +200,10 @@ pub(crate) fn parse_pem<T: PemObject>(
 ) -> Result<Vec<T>, TlsError> {
     match T::pem_slice_iter(bytes).collect::<Result<Vec<T>, _>>() {
         Ok(sections) if !sections.is_empty() => Ok(sections),
+        // PKCS #8 has the word in its label, and OpenSSL's older format in a header.
+        _ if expected == "private key" && String::from_utf8_lossy(bytes).contains("ENCRYPTED") => {
+            Err(TlsError::EncryptedKey(path.into()))
+        }
         _ => Err(TlsError::Pem {
             path: path.into(),
             expected,

@@ -48,7 +48,7 @@ pub(super) struct AdminTable {
     /// A PEM file with the CA certificates that verify client certificates. A verified client needs
     /// no token.
     client_ca_file: Option<FilePath>,
-    /// A PEM file with a certificate revocation list for each CA in `client_ca_file`.
+    /// A PEM file with the revocation list of each CA that issues client certificates.
     client_crl_file: Option<FilePath>,
     /// The role of a client with a certificate.
     #[default(Role::Admin)]

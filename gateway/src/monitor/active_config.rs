@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use weida_engine::adapter::{AnyInstance, RoleKind};
 use weida_engine::config::TrustEntry;
 use weida_engine::metrics::{MetricsScope, TLS_CERTIFICATE_EXPIRY, label};
-use weida_net::{authority_expiry, certificate_expiry, certificate_start};
+use weida_net::{authority_expiry, certificate_expiry, certificate_start, revocation_list_expiry};
 
 use super::GatewayState;
 use crate::config::Config;
@@ -22,6 +22,8 @@ pub(super) struct ActiveConfig {
     pub(super) certificates: Vec<(Arc<str>, SystemTime)>,
     /// Likewise, the time from which each of the gateway's own certificates is valid.
     pub(super) certificate_starts: Vec<(Arc<str>, SystemTime)>,
+    /// Likewise, the expiry time of each file of revocation lists.
+    pub(super) revocation_lists: Vec<(String, SystemTime)>,
     /// The expiry of the identity certificate, which is read only at startup.
     identity_expiry: Option<SystemTime>,
     /// Owns the expiry gauges, so that those of removed listeners disappear.
@@ -83,6 +85,22 @@ fn authorities(config: &Config) -> BTreeSet<&Path> {
     files
 }
 
+/// Returns when each file of revocation lists expires, with the subject of its alarm.
+fn revocation_lists(config: &Config) -> Vec<(String, SystemTime)> {
+    let listeners = config.instances.iter().filter_map(AnyInstance::listener);
+    let servers = listeners
+        .flat_map(|listener| &listener.tls)
+        .chain(&config.admin.tls);
+    let files = BTreeSet::from_iter(servers.filter_map(|tls| tls.client_crl_file.as_deref()));
+    let expiry = |file: &Path| {
+        Some((
+            format!("crl:{}", file.display()),
+            revocation_list_expiry(file)?,
+        ))
+    };
+    files.into_iter().filter_map(expiry).collect()
+}
+
 impl GatewayState {
     /// Sets the active configuration and reads the expiry of its certificates.
     ///
@@ -128,6 +146,7 @@ impl GatewayState {
             config: Some(Arc::new(config.clone())),
             certificates,
             certificate_starts,
+            revocation_lists: revocation_lists(config),
             identity_expiry,
             _metrics: metrics,
         }));

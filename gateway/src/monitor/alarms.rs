@@ -352,6 +352,16 @@ fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
             current.push(ends);
         }
     }
+    // Many lists last only for days, so an earlier warning would never clear.
+    let lists = configured.revocation_lists.iter();
+    for (subject, _) in lists.filter(|(_, expiry)| *expiry <= clock) {
+        let cause = Reason::advised(
+            "revocation list has expired; it still applies, but may lack newer revocations",
+            "Have the CA write a new list, with `openssl ca -gencrl`. The gateway loads the new \
+             file by itself.",
+        );
+        current.push(alarm(AlarmCode::CertificateEnds, subject, cause));
+    }
     let starts = configured.certificate_starts.iter();
     for (subject, _) in starts.filter(|(_, start)| *start > clock) {
         let message = "certificate is not valid yet";

@@ -79,6 +79,26 @@ fn write_pair(folder: &Path, (year, month, day): (i32, u8, u8)) {
     write_secret(&folder.join("tls.key"), &key.serialize_pem());
 }
 
+/// Returns an empty revocation list of an unknown CA, which expires in `year`.
+pub(crate) fn revocation_list(year: i32) -> String {
+    let mut params = CertificateParams::default();
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, "devices");
+    let issuer = rcgen::Issuer::new(params, KeyPair::generate().expect("a key"));
+    let list = rcgen::CertificateRevocationListParams {
+        this_update: rcgen::date_time_ymd(2020, 1, 1),
+        next_update: rcgen::date_time_ymd(year, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: Vec::new(),
+        key_identifier_method: rcgen::KeyIdMethod::Sha256,
+    };
+    list.signed_by(&issuer)
+        .and_then(|list| list.pem())
+        .expect("a list")
+}
+
 /// Returns the date `days` days from now.
 fn days_from_now(days: u64) -> (i32, u8, u8) {
     let then = std::time::SystemTime::now() + std::time::Duration::from_secs(days * 86_400);
@@ -126,6 +146,26 @@ fn mismatched_key_is_an_error() {
     write_pair(folder.path(), (2090, 1, 1));
     write_secret(&key, &first);
     assert_eq!(codes(folder.path(), &format!("{BASE}{TLS}")), ["E026"]);
+}
+
+#[test]
+fn chain_in_the_wrong_order_and_encrypted_key_are_named() {
+    let folder = tempfile::tempdir().unwrap();
+    let report = || diagnostics_for(folder.path(), &format!("{BASE}{TLS}")).to_text(false);
+    let chain = folder.path().join("tls.crt");
+    let mut certificates = String::new();
+    for _ in 0..2 {
+        write_pair(folder.path(), (2090, 1, 1));
+        certificates += &std::fs::read_to_string(&chain).unwrap();
+    }
+    std::fs::write(&chain, certificates).unwrap();
+    assert!(report().contains("wrong order"), "{}", report());
+    for (label, header) in [("ENCRYPTED", ""), ("RSA", "Proc-Type: 4,ENCRYPTED\n\n")] {
+        let label = format!("{label} PRIVATE KEY");
+        let key = format!("-----BEGIN {label}-----\n{header}MAA=\n-----END {label}-----\n");
+        write_secret(&folder.path().join("tls.key"), &key);
+        assert!(report().contains("is encrypted"), "{}", report());
+    }
 }
 
 #[test]
@@ -547,6 +587,17 @@ fn revocation_list_must_be_valid_and_needs_a_client_ca() {
         "-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n",
     )
     .unwrap();
+    assert_eq!(codes(folder.path(), &text), ["E025"]);
+    let version_1 = include_str!("../../../adapters/net/tests/lists/version-1.pem");
+    std::fs::write(&list, version_1).unwrap();
+    let report = diagnostics_for(folder.path(), &text).to_text(false);
+    assert!(
+        report.contains("version 1") && report.contains("crlnumber"),
+        "{report}"
+    );
+    std::fs::write(&list, revocation_list(2021)).unwrap();
+    assert_eq!(codes(folder.path(), &text), ["W011"]);
+    std::fs::write(&list, revocation_list(2090)).unwrap();
     assert!(codes(folder.path(), &text).is_empty());
     assert_eq!(
         codes(folder.path(), &format!("{BASE}{}", with(crl))),

@@ -38,7 +38,7 @@ const REVOKED: Reason = Reason::advised(
 const UNUSABLE_CERTIFICATE: Reason = Reason::advised(
     "TLS handshake failed: the client's certificate cannot be verified",
     "Check that the clients have X.509 version 3 certificates for client authentication, and that \
-     `tls.client_crl_file`, if it is set, has a current list of each issuer.",
+     `tls.client_crl_file`, if it is set, has the list of their issuer.",
 );
 const DISTRUSTED: Reason = Reason::advised(
     "TLS handshake failed: the client does not accept the listener's certificate",

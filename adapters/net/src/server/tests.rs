@@ -41,6 +41,8 @@ async fn reload_rejects_only_the_clients_that_it_no_longer_trusts() {
     assert!(timeout(wait * 10, bystander.rejected()).await.is_err());
 
     fs::write(fixture.folder.path().join("ca.crt"), new_ca().pem()).unwrap();
+    // The list of the old CA would make the new files unusable.
+    fixture.config.client_crl_file = None;
     fixture.reload();
     let rejected = timeout(wait, bystander.rejected()).await;
     assert_eq!(rejected, Ok(CertificateRejected::Untrusted));

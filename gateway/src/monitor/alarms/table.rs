@@ -402,7 +402,7 @@ alarms! {
     CertificateEnds = warning(
         "certificate_ends",
         "A certificate or authority expires within 14 days. It is raised again at 7 days, at 1 \
-         day and at expiry.",
+         day and at expiry. An expired revocation list raises it too.",
         "Renew the certificate. The gateway loads the new file by itself.",
     ),
     CertificateEarly = warning(

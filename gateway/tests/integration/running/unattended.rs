@@ -27,6 +27,24 @@ fn expired_certificate_is_an_alarm_but_never_replaces_a_valid_one() {
     gateway.client("a").ping();
 }
 
+#[test]
+fn expired_revocation_list_is_an_alarm_until_it_is_replaced() {
+    let keys = "'tls.key', client_ca_file = 'tls.crt', client_crl_file = 'ca.crl'";
+    let mut gateway = BlockingGateway::new(&[MQTT, &TLS.replace("'tls.key'", keys)].concat());
+    write_certificate(&gateway, false);
+    gateway.write("ca.crl", &crate::files::revocation_list(2021));
+    gateway.start();
+    let is_raised = || {
+        gateway.get("status")["alarms"]
+            .to_string()
+            .contains("revocation list")
+    };
+    wait_until(is_raised);
+    gateway.write("ca.crl", &crate::files::revocation_list(2090));
+    assert_eq!(exit_code(&gateway, "reload"), Some(0));
+    wait_until(|| !is_raised());
+}
+
 /// The ID names every session at a broker.
 #[test]
 fn damaged_id_stops_the_start_and_is_never_replaced() {

@@ -383,13 +383,15 @@ async fn records_are_short_only_on_tls_1_2() {
     assert!(longest_record(&rustls::version::TLS13).await > 16_000);
 }
 
+/// wolfSSL cannot read the TLS 1.3 tickets of rustls.
 #[tokio::test]
-async fn tls_1_2_and_1_3_resume_sessions_without_alpn() {
+async fn only_tls_1_2_resumes_sessions_and_neither_version_needs_alpn() {
+    use rustls::HandshakeKind::{Full, Resumed};
     use rustls::version::{TLS12, TLS13};
     let pki = Pki::new();
     let dir = tempfile::tempdir().unwrap();
     let server = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
-    for version in [&TLS12, &TLS13] {
+    for (version, second) in [(&TLS12, Resumed), (&TLS13, Full)] {
         let config = Arc::new(client_config(&pki, None, &[version]));
         let mut kinds = Vec::new();
         for _ in 0..2 {
@@ -405,8 +407,7 @@ async fn tls_1_2_and_1_3_resume_sessions_without_alpn() {
                 Some(ReasonCode::Success)
             );
         }
-        let resumed = [rustls::HandshakeKind::Full, rustls::HandshakeKind::Resumed];
-        assert_eq!(kinds, resumed, "{version:?}");
+        assert_eq!(kinds, [Full, second], "{version:?}");
     }
 }
 

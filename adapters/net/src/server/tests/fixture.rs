@@ -55,7 +55,7 @@ impl Fixture {
         }
     }
 
-    /// Returns a client that remembers session tickets, with a certificate that lasts `lifetime`.
+    /// Returns a TLS 1.2 client that remembers tickets, with a certificate that lasts `lifetime`.
     pub(crate) fn client(&self, serial: u64, lifetime: Duration) -> TlsConnector {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
@@ -65,7 +65,7 @@ impl Fixture {
         let mut roots = RootCertStore::empty();
         roots.add(self.ca.der().clone()).unwrap();
         let config = ClientConfig::builder_with_provider(weida_testkit::crypto_provider().into())
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(&[&rustls::version::TLS12])
             .unwrap()
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key.serialize_der().try_into().unwrap());
