@@ -556,6 +556,10 @@ impl RouteHandle {
         let Some(dead_letters) = self.dead_letters() else {
             return 0;
         };
+        // The messages may also go to other routes, such as the readers of a path.
+        for route in all {
+            route.stats().record_intervention();
+        }
         let may_be_from_removed_filter = matches!(self.config.source.node, GraphNode::Broker(_));
         let mut by_readers = BTreeMap::<Vec<usize>, Vec<u64>>::new();
         for number in numbers {

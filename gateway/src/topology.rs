@@ -207,6 +207,9 @@ impl Topology {
             None => self.spawn_until_drain(|stop| revoke_logins(process, stop)),
         }
 
+        for route in self.routes.active().all() {
+            route.stats().record_intervention();
+        }
         self.state.set_routes(self.routes.active().all().to_vec());
         self.state.configure(&config);
         self.state

@@ -21,6 +21,7 @@ pub mod clients;
 mod component;
 mod context;
 mod demand;
+mod denials;
 mod drain;
 mod erased;
 pub mod import;
@@ -55,6 +56,7 @@ pub use self::component::{
 };
 pub use self::context::{ComponentContext, InheritedSocket, Process, SocketPool};
 pub use self::demand::{FanOut, TopicDrops, Upstream};
+pub use self::denials::{DeniedTopics, TopicAccess};
 pub use self::drain::DrainPhases;
 pub use self::erased::{
     AdapterInfo, AnyAdapter, AnyComponent, AnyEnd, AnyInstance, AnySpec, RouteEnd,

@@ -31,6 +31,8 @@ pub enum IncidentKind {
     ConsumerStuck,
     /// A listener or queue has refused something at a limit.
     LimitReached,
+    /// A broker ends the connection over a message that it does not name.
+    PublishDenied,
     /// Messages have expired in a queue.
     QueueTimeout,
     /// A unique index skips most rows.

@@ -41,6 +41,7 @@ pub struct RouteStats {
     respelled: AtomicU64,
     rejections: [AtomicU64; RefusedCause::ALL.len()],
     connects: AtomicU64,
+    interventions: AtomicU64,
     reports: DeliveryReports,
     tokens: RandomState,
     /// Samples the topics of the route's messages.
@@ -70,6 +71,17 @@ impl RouteStats {
     /// Counts a rejected operation of a peer at the route's path.
     pub fn record_rejection(&self, cause: RefusedCause) {
         self.rejections[cause as usize].fetch_add(1, Relaxed);
+    }
+
+    /// Counts a replay or a reload, before which an operator may have corrected the destination.
+    pub fn record_intervention(&self) {
+        self.interventions.fetch_add(1, Relaxed);
+    }
+
+    /// Returns the number of replays and reloads.
+    #[must_use]
+    pub fn interventions(&self) -> u64 {
+        self.interventions.load(Relaxed)
     }
 
     /// Counts a connection to the route's peer.

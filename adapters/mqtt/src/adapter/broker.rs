@@ -1,6 +1,7 @@
 //! The adapter for external MQTT brokers. Each has its own [`MqttClient`].
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use tracing::error;
 use weida_engine::adapter::setup::BrokerSetup;
@@ -274,7 +275,16 @@ impl Component<MqttBroker> for MqttClient {
             count: duration.as_secs() + 1,
         });
         let conflicts = self.metrics().id_conflicts.incident(Arc::clone(&self.name));
-        incident.into_iter().chain([conflicts]).collect()
+        let denials = Incident {
+            kind: IncidentKind::PublishDenied,
+            subject: Arc::clone(&self.name),
+            message:
+                "the broker ended the connection with Not Authorized, as some do if they deny \
+                      a message at QoS 0"
+                    .into(),
+            count: self.metrics().unnamed_denials.load(Relaxed),
+        };
+        incident.into_iter().chain([conflicts, denials]).collect()
     }
 }
 

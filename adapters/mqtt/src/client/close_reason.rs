@@ -28,6 +28,18 @@ pub(super) struct CloseReason {
     /// Whether we close because the broker has left a message unanswered, which is how some
     /// brokers refuse one.
     pub(super) has_unanswered_publish: bool,
+    /// How the broker has refused a message before it closed, if it has.
+    pub(super) denial: Option<Denial>,
+}
+
+/// The way in which a broker denies a message and ends the connection. That says nothing about the
+/// login.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Denial {
+    /// It has answered the message with Not Authorized.
+    Named,
+    /// It has only sent DISCONNECT with that code, as for a message at QoS 0.
+    Unnamed,
 }
 
 impl CloseReason {
@@ -42,6 +54,7 @@ impl CloseReason {
             is_vague: false,
             server_reference: None,
             has_unanswered_publish: false,
+            denial: None,
         }
     }
 
@@ -68,6 +81,8 @@ impl CloseReason {
     /// Returns whether a message that we sent may have caused the connection to end.
     pub(super) const fn may_be_caused_by_message(&self) -> bool {
         match self.kind {
+            // That message has its outcome, and those still in flight are not to blame.
+            _ if matches!(self.denial, Some(Denial::Named)) => false,
             DisconnectKind::Lost => true,
             DisconnectKind::Stalled => self.has_unanswered_publish,
             DisconnectKind::Refused => !matches!(self.code, Some(code) if code.is_outage()),
@@ -95,12 +110,15 @@ impl CloseReason {
 
     /// Returns whether the broker rejected our credentials.
     pub(super) const fn is_login_rejected(&self) -> bool {
-        matches!(
-            self.code,
-            Some(
-                ReasonCode::BadUserNameOrPassword | ReasonCode::NotAuthorized | ReasonCode::Banned
+        self.denial.is_none()
+            && matches!(
+                self.code,
+                Some(
+                    ReasonCode::BadUserNameOrPassword
+                        | ReasonCode::NotAuthorized
+                        | ReasonCode::Banned
+                )
             )
-        )
     }
 
     /// Converts this reason for the reconnect loop, with the default delay.
@@ -165,6 +183,7 @@ impl CloseReason {
                 disconnect.properties.reason_string.as_ref(),
             )),
             server_reference: disconnect.properties.server_reference,
+            denial: (disconnect.reason == ReasonCode::NotAuthorized).then_some(Denial::Unnamed),
             ..Self::new(kind, description)
         }
     }

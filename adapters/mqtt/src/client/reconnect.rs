@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -20,7 +21,7 @@ use weida_net::{
     keep_connected, when_woken,
 };
 
-use super::close_reason::CloseReason;
+use super::close_reason::{CloseReason, Denial};
 use super::connection::BrokerDriver;
 use super::dial::Dial;
 use super::dialect::{Dialect, Negotiation};
@@ -43,6 +44,11 @@ const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
 /// The reconnect delay after repeated takeovers, which stops the two processes from continually
 /// disconnecting each other.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
+/// A close within this time after a denied message is the broker's reaction to it.
+const DENIAL_CLOSE_TIME: Duration = Duration::from_secs(1);
+/// This many reconnects after a denial within [`DENIAL_WINDOW`] have no delay.
+const MAX_QUICK_RECONNECTS: usize = 10;
+const DENIAL_WINDOW: Duration = Duration::from_secs(60);
 
 const DEFAULT_SESSION_EXPIRY: Duration = Duration::from_hours(7 * 24);
 /// A broker may keep assigning messages to an absent member of a shared subscription.
@@ -90,6 +96,8 @@ pub(super) struct ConnectionHistory {
     /// The session expiry of the last connection.
     expiry_secs: u32,
     takeovers: VecDeque<Instant>,
+    /// The recent reconnects without a delay after a denial.
+    quick_reconnects: VecDeque<Instant>,
     trial: TrialState,
 }
 
@@ -104,6 +112,17 @@ impl ConnectionHistory {
         }
         self.takeovers.clear();
         Retry::After(TAKEOVER_PAUSE)
+    }
+
+    /// Records a close over a denied message, and returns the delay before the next attempt.
+    fn denied(&mut self, now: Instant) -> Retry {
+        self.quick_reconnects
+            .retain(|time| now.duration_since(*time) < DENIAL_WINDOW);
+        if self.quick_reconnects.len() == MAX_QUICK_RECONNECTS {
+            return Retry::Backoff;
+        }
+        self.quick_reconnects.push_back(now);
+        Retry::Now
     }
 }
 
@@ -301,10 +320,26 @@ impl<D: Dial> BrokerConnection<D> {
             DisconnectKind::TakenOver => self.history.taken_over(Instant::now()),
             DisconnectKind::Requested => Retry::Now,
             _ if is_interrupted => Retry::AtMost(MAX_DELAY_AFTER_INTERRUPT),
+            _ if close_reason.denial.is_some() => self.history.denied(Instant::now()),
             _ if close_reason.is_login_rejected() => Retry::Slow,
             _ => Retry::Backoff,
         };
         close_reason.disconnect().with_retry(retry)
+    }
+
+    /// Attributes a close to the message that the broker has just denied, if there is one.
+    fn detect_denial(&mut self, close_reason: &mut CloseReason) {
+        let now = Instant::now();
+        let denied_at = self.session.denied_at.take();
+        let is_recent = denied_at.is_some_and(|at| now < at + DENIAL_CLOSE_TIME);
+        let may_be_reaction =
+            close_reason.denial.is_some() || close_reason.kind == DisconnectKind::Lost;
+        if is_recent && may_be_reaction {
+            close_reason.denial = Some(Denial::Named);
+            self.session.endpoints.sinks.remember_denial(now);
+        } else if close_reason.denial.is_some() {
+            self.session.metrics.unnamed_denials.fetch_add(1, Relaxed);
+        }
     }
 
     /// Records a close without a reason, which is all that MQTT 3.1.1 shows of a takeover.
@@ -312,12 +347,12 @@ impl<D: Dial> BrokerConnection<D> {
         let id = self.client_id.as_str();
         self.session.metrics.id_conflicts.record(id, || {
             let reason = format!(
-                "the broker keeps closing the connection without a reason: either another client \
-                 has the client ID {id:?}, or a proxy ends idle connections"
+                "the broker keeps closing the connection without a reason: another client has the \
+                 client ID {id:?}, a proxy ends idle connections, or the broker denies a topic"
             );
             Reason::from(reason).with_remedy(
-                "Give each client its own ID (`mqtt.client_id`), or lower `mqtt.keep_alive` below \
-                 the proxy's idle limit. The broker's log shows which applies.",
+                "Give each client its own ID (`mqtt.client_id`), lower `mqtt.keep_alive` below the \
+                 proxy's idle limit, or allow the topic. The broker's log shows which applies.",
             )
         });
     }
@@ -516,7 +551,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             open.shutdown.cancelled().await;
             sleep(drain).await;
         };
-        let close_reason = tokio::select! {
+        let mut close_reason = tokio::select! {
             biased;
             close_reason = driver.serve() => close_reason,
             () = when_woken(drained) => CloseReason::planned(&Disconnect::SHUTDOWN),
@@ -540,6 +575,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         } else {
             progress.finish();
         }
+        self.detect_denial(&mut close_reason);
         self.report_if_first(|first| first.disconnected(close_reason.kind));
         self.history.trial.disconnected(close_reason.kind);
 
@@ -551,7 +587,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         if is_interrupted && !made_progress {
             // The route is finding out whether a message ends the connection.
             self.rule_out_takeover();
-        } else if close_reason.kind == DisconnectKind::Lost {
+        } else if close_reason.kind == DisconnectKind::Lost && close_reason.denial.is_none() {
             self.suspect_takeover();
         }
         let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);

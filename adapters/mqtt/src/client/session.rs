@@ -57,6 +57,8 @@ pub(super) struct ClientSession {
     /// does not get it twice.
     interrupted_qos2: HashMap<(RouteId, MessageId), u64>,
     pub(super) release_interrupted_at: Option<Instant>,
+    /// When the broker last answered a message on this connection with Not Authorized.
+    pub(super) denied_at: Option<Instant>,
     /// Whether the broker has ever left a message unacknowledged while acknowledging a later one.
     pub(super) skips_publishes: bool,
     /// The filters whose retained sets `retained` cannot compare with what the routes have
@@ -93,6 +95,7 @@ impl ClientSession {
             echo: EchoWindow::default(),
             interrupted_qos2: HashMap::new(),
             release_interrupted_at: None,
+            denied_at: None,
             skips_publishes: false,
             uncertain: Vec::new(),
             held_row: None,

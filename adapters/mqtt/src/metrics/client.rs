@@ -1,5 +1,6 @@
 //! The counters of one broker.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -33,6 +34,8 @@ pub struct BrokerMetrics {
     pub unmatched_acks: Counter,
     /// The connections that ended as they do in a takeover.
     pub(crate) id_conflicts: IdConflicts,
+    /// The connections that the broker has ended with Not Authorized, without naming a message.
+    pub(crate) unnamed_denials: AtomicU64,
     /// When a session with several readers stalled. The stalled connections keep it alive.
     shared_stall: Mutex<Weak<Instant>>,
 }
@@ -48,6 +51,7 @@ impl BrokerMetrics {
             retained_known: Counter::new(&scope, &metrics::RETAINED_KNOWN, &[]),
             unmatched_acks: Counter::new(&scope, &metrics::UNMATCHED_ACKS, &[]),
             id_conflicts: IdConflicts::new(MAX_TAKEOVER_GAP),
+            unnamed_denials: AtomicU64::new(0),
             shared_stall: Mutex::default(),
             scope,
         }

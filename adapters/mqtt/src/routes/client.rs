@@ -21,6 +21,7 @@ use std::task::Context;
 
 use tokio::time::Instant;
 use weida_engine::adapter::ComponentError;
+use weida_engine::adapter::DeniedTopics;
 use weida_engine::{
     AckTag, ComponentContext, ConnectionState, Outcome, Reason, RouteId, RouteTableError,
 };
@@ -122,7 +123,10 @@ impl BrokerEndpoints {
         for config in routes.sinks {
             let id = &config.route.id;
             match cx.sink(id) {
-                Ok(handle) => sinks.push(BrokerRouteSink::new(config, handle)),
+                Ok(handle) => {
+                    let denied = DeniedTopics::new(cx.routes.stats(id));
+                    sinks.push(BrokerRouteSink::new(config, handle, denied));
+                }
                 Err(RouteTableError::SinkTaken) if routes.unchanged.contains(id) => {}
                 Err(error) => return Err(route_error(id, error)),
             }

@@ -116,6 +116,7 @@ impl AlarmCode {
             IncidentKind::ColumnLost => Self::ColumnLost,
             IncidentKind::ConsumerStuck => Self::ConsumerStuck,
             IncidentKind::LimitReached => Self::LimitReached,
+            IncidentKind::PublishDenied => Self::PublishDenied,
             IncidentKind::QueueTimeout => Self::QueueTimeout,
             IncidentKind::RowsSkipped => Self::RowsSkipped,
             IncidentKind::SessionsEvicted => Self::SessionsEvicted,
@@ -237,10 +238,17 @@ alarms! {
     ClientIdShared = warning(
         "client_id_shared",
         "Clients of a listener keep connecting with one ID. Or a broker keeps closing the \
-         connection without a reason, because another client has our ID or a proxy ends idle \
-         connections.",
+         connection without a reason, because another client has our ID, a proxy ends idle \
+         connections, or it denies a topic.",
         "Give each client its own ID, and restart a gateway whose ID changes. A copy of a \
          gateway's `data_dir` has the same default ID.",
+    )
+    .lasting(90),
+    PublishDenied = warning(
+        "publish_denied",
+        "An MQTT broker has ended the connection with Not Authorized, and named no message.",
+        "Find the denied topic in the broker's log. Allow it for the gateway's login, or exclude it \
+         from the route.",
     )
     .lasting(90),
     SiteKeyShared = warning(

@@ -20,6 +20,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use weida_engine::adapter::DeniedTopics;
 use weida_engine::{ComponentContext, ConnectionState, MessageId, RouteTableError, SinkHandle};
 
 use self::pacing::Pacing;
@@ -82,7 +83,7 @@ impl ExchangePublisher {
             allow_cc: broker.amqp.allow_cc,
             allow_user_id: broker.amqp.allow_user_id,
             returned_once: HashSet::new(),
-            pacing: Pacing::default(),
+            pacing: Pacing::new(DeniedTopics::new(cx.routes.stats(&config.route.id))),
             was_rejected: false,
             config,
         })

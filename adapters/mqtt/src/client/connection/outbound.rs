@@ -298,6 +298,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                     ))
                     .or_remedy(remedy::for_code(code))
                 });
+                if code == ReasonCode::NotAuthorized {
+                    self.session.denied_at = Some(self.now);
+                    if let Some((pending, reason)) = pending.zip(reason.clone()) {
+                        self.session.endpoints.sinks.on_denied(pending, reason);
+                    }
+                }
                 self.complete(sent, outcome, reason);
                 if code == ReasonCode::PacketIdentifierInUse {
                     // An earlier process left a QoS 2 exchange with this identifier unfinished.

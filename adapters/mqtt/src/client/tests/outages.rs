@@ -1,5 +1,7 @@
 //! Tests of reconnects: resending, backoff, keep-alive, stalls and takeovers.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use weida_engine::Outcome;
 
 use super::*;
@@ -393,5 +395,64 @@ async fn denial_is_uncertain_once_the_broker_denies_a_topic_that_it_accepted() {
         peer.puback(packet_id, code).await;
         assert_eq!(outcome.await, expected, "{topic}");
     }
+    fixture.stop().await;
+}
+
+/// HiveMQ answers a denied message, and then ends the connection.
+#[tokio::test(start_paused = true)]
+async fn denial_that_ends_the_connection_costs_only_the_messages_of_its_topic() {
+    for farewell in [&b"\xe0\x01\x87"[..], b""] {
+        let route_table = MemoryRouteTable::new();
+        let settings = RouteSettings {
+            dead_letter: weida_engine::engine::DeadLetterTarget::Store,
+            ..RouteSettings::default()
+        };
+        route_table.add_route("out", settings);
+        let sinks = vec![sink("out", 1)];
+        let mut fixture = Fixture::start(broker(), route_table.clone(), Vec::new(), sinks);
+        let mut sources = Vec::new();
+        let mut peer = fixture.accept_connection(false).await;
+        let start = Instant::now();
+        let mut reconnects = Vec::new();
+        for second in 0..20 {
+            tokio::time::sleep_until(start + Duration::from_secs(second)).await;
+            let messages = ["lab", "line"].map(|topic| envelope(topic, "1"));
+            sources.push(feed_envelopes(&route_table, "out", messages.into_iter()));
+            let mut publish = peer.expect_publish().await;
+            if publish.topic.as_str() == "lab" {
+                peer.puback(publish.packet_id.unwrap(), ReasonCode::NotAuthorized)
+                    .await;
+                peer.write_raw(farewell).await;
+                tokio::time::sleep(Duration::from_millis(1)).await;
+                drop(peer);
+                peer = fixture.accept_connection(true).await;
+                reconnects.push(start.elapsed().as_secs());
+                publish = peer.expect_publish().await;
+            }
+            peer.acknowledge(&publish).await;
+        }
+        peer.expect_idle().await;
+        let counters = route_table.counters("out");
+        assert_eq!(counters.delivered, 20);
+        assert_eq!(route_table.dead_letters().len(), 20);
+        assert_eq!(reconnects.len(), 5, "at doubling intervals: {reconnects:?}");
+        assert_eq!(fixture.metrics.unnamed_denials.load(Relaxed), 0);
+        fixture.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_at_qos_0_blames_no_topic_and_reconnects_ten_times_without_a_delay() {
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 0));
+    let start = Instant::now();
+    for attempt in 0..12 {
+        let mut peer = fixture.accept_connection(false).await;
+        assert_eq!(start.elapsed().is_zero(), attempt <= 10);
+        assert_eq!(fixture.metrics.unnamed_denials.load(Relaxed), attempt);
+        drop(out.push(envelope("lab", "1")).await);
+        peer.expect_publish().await;
+        peer.write_raw(b"\xe0\x01\x87").await;
+    }
+    assert!(start.elapsed() < Duration::from_secs(10));
     fixture.stop().await;
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
+use weida_engine::adapter::{DeniedTopics, TopicAccess};
 use weida_engine::{
     ConnectionState, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome, Reason, Refusal,
     Reply, Resent, RouteId, SinkHandle, Via,
@@ -16,7 +17,7 @@ use super::permissions::AcceptedTopics;
 use super::requests::{BrokerRequests, NEEDS_MQTT_5, RequestToken};
 use super::resync_backoff::ResyncBackoff;
 use crate::broker::session::message::seconds_left;
-use crate::codec::{Publish, QoS, ReasonCode};
+use crate::codec::{Publish, QoS, ReasonCode, TopicName};
 use crate::config::client::BrokerSink;
 use crate::remedy::{USE_MQTT_5, for_code};
 use crate::routes::headers::is_retained;
@@ -41,6 +42,8 @@ pub(crate) struct BrokerRouteSink {
     qos: Option<QoS>,
     /// Outcomes that have not been reported to the route.
     results: Vec<(DeliveryId, Outcome)>,
+    /// The messages whose denial costs the connection, by [`Permission`].
+    denied: DeniedTopics,
     /// Whether the route has been closed or has switched to another sink.
     is_closed: bool,
 }
@@ -66,7 +69,7 @@ pub(crate) fn negotiate(
 }
 
 impl BrokerRouteSink {
-    pub(crate) fn new(config: BrokerSink, handle: SinkHandle) -> Self {
+    pub(crate) fn new(config: BrokerSink, handle: SinkHandle, denied: DeniedTopics) -> Self {
         Self {
             converter: PublishConverter::new(config.route.clone(), config.to.retain),
             config,
@@ -74,6 +77,7 @@ impl BrokerRouteSink {
             wakeup: WakeFilter::default(),
             qos: None,
             results: Vec::new(),
+            denied,
             is_closed: false,
         }
     }
@@ -95,6 +99,14 @@ impl BrokerRouteSink {
     }
 }
 
+/// The parts of a message that the ACL of a broker can depend on.
+#[derive(Debug, Clone, Hash)]
+struct Permission {
+    topic: TopicName,
+    qos: QoS,
+    retain: bool,
+}
+
 /// A delivery that the connection has taken. It must be passed to [`BrokerSinks::complete`].
 #[derive(Debug)]
 pub(crate) struct PendingDelivery {
@@ -106,13 +118,17 @@ pub(crate) struct PendingDelivery {
     needs_subscriber: bool,
     /// The topic's key in [`HeldValues`], if the message is retained.
     held_key: Option<u64>,
-    /// The topic's key in [`AcceptedTopics`].
-    topic_hash: u64,
+    permission: Permission,
     /// Whether the route is at-least-once.
     pub(crate) is_reliable: bool,
 }
 
 impl PendingDelivery {
+    /// Returns the topic's key in [`AcceptedTopics`].
+    fn topic_hash(&self) -> u64 {
+        AcceptedTopics::hash(&self.permission.topic)
+    }
+
     /// Returns whether the message would be lost if the process ended now.
     pub(crate) fn is_only_copy(&self) -> bool {
         self.is_reliable && !self.delivery.envelope.source_mode.redelivers()
@@ -184,6 +200,8 @@ pub(crate) struct BrokerSinks {
     pending: usize,
     /// Whether the delivery that was taken last is a suspected poison message.
     is_suspect_pending: bool,
+    /// The sink, the message and the reason of the last denial on this connection.
+    last_denial: Option<(usize, Permission, Reason)>,
     retain_available: bool,
     has_warned_of_retain: bool,
     pub(crate) accepted: AcceptedTopics,
@@ -202,6 +220,7 @@ impl BrokerSinks {
             dirty: Vec::new(),
             pending: 0,
             is_suspect_pending: false,
+            last_denial: None,
             retain_available: false,
             has_warned_of_retain: false,
             accepted: AcceptedTopics::default(),
@@ -240,6 +259,7 @@ impl BrokerSinks {
             self.held = HeldValues::default();
         }
         self.pending = 0;
+        self.last_denial = None;
         for sink in &mut self.sinks {
             sink.set_qos(negotiate(&sink.config, granted, may_lower_qos));
         }
@@ -320,7 +340,42 @@ impl BrokerSinks {
             // This can clear the retain flag, which `start_delivery` reads.
             let request = self.open_request(&delivery, &mut publish, requests, now);
             let pending = self.start_delivery(delivery, &publish, request);
+            let denied = &mut self.sinks[self.current].denied;
+            match denied.check(&pending.permission, now) {
+                TopicAccess::Unknown => {}
+                TopicAccess::Due => denied.record_offer(&pending.permission, now),
+                TopicAccess::Denied(reason) => {
+                    self.deny(&pending, reason, requests);
+                    continue;
+                }
+            }
             return Some((publish, pending));
+        }
+    }
+
+    /// Gives a message the answer for which the broker would end the connection.
+    fn deny(&mut self, pending: &PendingDelivery, reason: Reason, requests: &mut BrokerRequests) {
+        let outcome = self.on_answer(pending, ReasonCode::NotAuthorized);
+        let is_retried = outcome == Outcome::Uncertain;
+        self.complete(pending, outcome, Some(reason), requests);
+        // A suspect that is not sent holds up nothing.
+        self.is_suspect_pending = false;
+        if is_retried {
+            self.return_unsent(Some(pending));
+        }
+    }
+
+    /// Records that the broker has answered a message with Not Authorized.
+    pub(crate) fn on_denied(&mut self, pending: &PendingDelivery, reason: Reason) {
+        self.last_denial = Some((pending.sink, pending.permission.clone(), reason));
+    }
+
+    /// Records that the last denial has ended the connection, so that it is not provoked again.
+    pub(crate) fn remember_denial(&mut self, now: Instant) {
+        if let Some((sink, permission, reason)) = self.last_denial.take() {
+            self.sinks[sink]
+                .denied
+                .record_denial(permission, reason, now);
         }
     }
 
@@ -428,7 +483,11 @@ impl BrokerSinks {
             request,
             needs_subscriber,
             held_key,
-            topic_hash: AcceptedTopics::hash(&publish.topic),
+            permission: Permission {
+                topic: publish.topic.clone(),
+                qos: publish.qos,
+                retain: publish.retain,
+            },
             is_reliable,
         }
     }
@@ -460,7 +519,10 @@ impl BrokerSinks {
     pub(crate) fn on_answer(&mut self, pending: &PendingDelivery, reason: ReasonCode) -> Outcome {
         if !reason.is_error() {
             let bytes = pending.delivery.envelope.payload.len();
-            self.accepted.record_accepted(pending.topic_hash, bytes);
+            self.accepted.record_accepted(pending.topic_hash(), bytes);
+            self.sinks[pending.sink]
+                .denied
+                .record_accepted(&pending.permission);
         }
         match reason {
             ReasonCode::NoMatchingSubscribers if pending.needs_subscriber => {
@@ -469,7 +531,7 @@ impl BrokerSinks {
             ReasonCode::NotAuthorized if pending.is_reliable => {
                 // If the broker denies a topic that it used to accept, its ACL is more likely at
                 // fault than the message, which must not be dead-lettered at once.
-                let may_be_outage = self.accepted.record_denied(pending.topic_hash);
+                let may_be_outage = self.accepted.record_denied(pending.topic_hash());
                 if may_be_outage {
                     Outcome::Uncertain
                 } else {
@@ -483,7 +545,7 @@ impl BrokerSinks {
     /// Returns the outcome of a message that was in flight when an MQTT 3.1.1 connection ended,
     /// which is that version's only way to refuse one.
     pub(crate) fn on_lost(&mut self, pending: &PendingDelivery) -> Outcome {
-        let topic = pending.topic_hash;
+        let topic = pending.topic_hash();
         let is_first_attempt = pending.delivery.attempt == 0;
         let bytes = pending.delivery.envelope.payload.len();
         let may_be_outage = self.accepted.record_lost(topic, bytes, is_first_attempt);

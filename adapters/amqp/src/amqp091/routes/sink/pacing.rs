@@ -4,18 +4,12 @@
 //! sent again. So that a run of such messages does not duplicate the others, the sink then sends
 //! one message at a time for a while, and rejects a denied routing key without sending it.
 
-use std::collections::HashMap;
-use std::time::Duration;
-
 use tokio::time::Instant;
 use weida_engine::Reason;
+use weida_engine::adapter::{DeniedTopics, TopicAccess};
 
 /// The number of consecutive confirms after which pipelining resumes.
 const SERIAL_MESSAGES: usize = 256;
-/// How long a denied routing key is rejected without asking the broker again.
-const DENIAL_TTL: Duration = Duration::from_secs(1);
-/// The maximum number of denied routing keys to remember.
-const MAX_DENIED_KEYS: usize = 1024;
 
 /// How to send the next message.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,26 +22,32 @@ pub(super) enum SendMode {
 }
 
 /// The broker's recent rejections.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Pacing {
     /// The number of confirms that remain until pipelining resumes.
     serial_remaining: usize,
-    denied: HashMap<String, (Instant, Reason)>,
+    /// By routing key.
+    pub(super) denied: DeniedTopics,
 }
 
 impl Pacing {
+    pub(super) const fn new(denied: DeniedTopics) -> Self {
+        Self {
+            serial_remaining: 0,
+            denied,
+        }
+    }
+
     pub(super) const fn is_serial(&self) -> bool {
         self.serial_remaining > 0
     }
 
     pub(super) fn send_mode(&self, routing_key: &str, now: Instant) -> SendMode {
-        match self.denied.get(routing_key) {
-            Some((denied_at, reason)) if now < *denied_at + DENIAL_TTL => {
-                SendMode::Denied(reason.clone())
-            }
-            Some(_) => SendMode::AfterConfirms,
-            None if self.is_serial() => SendMode::AfterConfirms,
-            None => SendMode::Pipelined,
+        match self.denied.check(routing_key, now) {
+            TopicAccess::Denied(reason) => SendMode::Denied(reason),
+            TopicAccess::Due => SendMode::AfterConfirms,
+            TopicAccess::Unknown if self.is_serial() => SendMode::AfterConfirms,
+            TopicAccess::Unknown => SendMode::Pipelined,
         }
     }
 
@@ -58,29 +58,20 @@ impl Pacing {
 
     pub(super) fn on_confirmed(&mut self, routing_key: &str) {
         self.serial_remaining = self.serial_remaining.saturating_sub(1);
-        if !self.denied.is_empty() {
-            self.denied.remove(routing_key);
-        }
-    }
-
-    /// Remembers a denied routing key. Returns `false` if it was already remembered.
-    pub(super) fn on_denied(&mut self, routing_key: &str, reason: Reason, now: Instant) -> bool {
-        if self.denied.len() >= MAX_DENIED_KEYS {
-            self.denied.clear();
-        }
-        self.denied
-            .insert(routing_key.to_owned(), (now, reason))
-            .is_none()
+        self.denied.record_accepted(routing_key);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
     fn pipelining_resumes_after_a_run_of_confirms() {
-        let mut pacing = Pacing::default();
+        let mut pacing = Pacing::new(DeniedTopics::new(Arc::default()));
         let now = Instant::now();
         pacing.slow_down(3);
         for _ in 0..SERIAL_MESSAGES {
@@ -92,13 +83,13 @@ mod tests {
 
     #[test]
     fn denied_key_is_tried_again_after_a_second() {
-        let mut pacing = Pacing::default();
+        let mut pacing = Pacing::new(DeniedTopics::new(Arc::default()));
         let now = Instant::now();
-        assert!(pacing.on_denied("no", "why".into(), now));
+        assert!(pacing.denied.record_denial("no", "why".into(), now));
         assert_eq!(pacing.send_mode("no", now), SendMode::Denied("why".into()));
         assert_eq!(pacing.send_mode("ok", now), SendMode::Pipelined);
         assert_eq!(
-            pacing.send_mode("no", now + DENIAL_TTL),
+            pacing.send_mode("no", now + Duration::from_secs(1)),
             SendMode::AfterConfirms
         );
         pacing.on_confirmed("no");

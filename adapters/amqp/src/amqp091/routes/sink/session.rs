@@ -250,6 +250,10 @@ impl<'a> PublishSession<'a> {
                     break;
                 }
                 SendMode::Denied(_) | SendMode::AfterConfirms | SendMode::Pipelined => {
+                    self.sink
+                        .pacing
+                        .denied
+                        .record_offer(&*message.routing_key, now);
                     self.send(&delivery, message)
                 }
             }
@@ -480,10 +484,11 @@ impl<'a> PublishSession<'a> {
             .map(|index| &messages[index].routing_key)
             .is_some_and(|key| {
                 denies_key(&error, key)
-                    && !self
-                        .sink
-                        .pacing
-                        .on_denied(key, reason.clone(), Instant::now())
+                    && !self.sink.pacing.denied.record_denial(
+                        key.as_str(),
+                        reason.clone(),
+                        Instant::now(),
+                    )
             });
         self.sink.was_rejected =
             matches!(close_cause, CloseCause::Message(_) | CloseCause::Exchange);

@@ -4,7 +4,7 @@
 //! the broker's outcome. It has no timeout for outcomes: the idle timeout detects a dead
 //! connection.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use weida_engine::adapter::{DeniedTopics, TopicAccess};
 use weida_engine::engine::RouteSettings;
 use weida_engine::{
     AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
@@ -40,10 +41,6 @@ const BATCH: usize = 64;
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 /// Link credit for replies.
 const REPLY_CREDIT: u32 = 256;
-/// How long a denied subject is rejected locally before the broker is asked again.
-const DENIED_FOR: Duration = Duration::from_secs(10);
-/// Maximum number of denied subjects that are remembered.
-const MAX_DENIED: usize = 1024;
 /// How many messages are sent one at a time after a message may have ended the link. This
 /// identifies the message, and keeps further ones from duplicating those sent before them.
 const SERIAL_MESSAGES: usize = 256;
@@ -57,8 +54,8 @@ pub(crate) struct NodeWriter {
     /// the same name.
     link_name: Box<str>,
     allowed_headers: HeaderNames,
-    /// Subjects that the broker denied by ending a session, with the entry's expiry and the reason.
-    denied: HashMap<String, (Instant, Reason)>,
+    /// Subjects that the broker denied by ending a session.
+    denied: DeniedTopics,
     /// The number of outcomes that remain until pipelining resumes.
     serial_remaining: usize,
 }
@@ -103,7 +100,7 @@ impl NodeWriter {
             metrics: Arc::clone(metrics),
             link_name: format!("{container_id}.{id}.sender").into(),
             allowed_headers: config.to.allow_headers.iter().map(String::as_str).collect(),
-            denied: HashMap::new(),
+            denied: DeniedTopics::new(cx.routes.stats(id)),
             serial_remaining: 0,
             config,
         })
@@ -208,11 +205,11 @@ impl NodeWriter {
                 error.to_string().into(),
             )
         })?;
-        match self.denied.get(&subject) {
-            Some((until, reason)) if now < *until => {
-                Err((Outcome::Dropped(DropCause::NotAuthorized), reason.clone()))
+        match self.denied.check(&subject, now) {
+            TopicAccess::Denied(reason) => {
+                Err((Outcome::Dropped(DropCause::NotAuthorized), reason))
             }
-            _ => Ok(subject),
+            TopicAccess::Due | TopicAccess::Unknown => Ok(subject),
         }
     }
 
@@ -369,6 +366,9 @@ impl SendingLink<'_> {
             Ok(subject) => subject,
             Err((outcome, reason)) => return writer.sink.fail(delivery.id, outcome, reason),
         };
+        self.writer.denied.record_offer(&subject, now);
+        let writer = &*self.writer;
+        let config = &writer.config;
         let mut message = from_envelope(envelope, &subject, 0, now);
         let removed = remove_commands(&mut message, self.product, &writer.allowed_headers);
         add(&writer.metrics.headers_dropped, removed);
@@ -425,6 +425,7 @@ impl SendingLink<'_> {
     fn on_settled(&mut self, sent: InFlight, state: Option<&DeliveryState>) {
         let config = &self.writer.config;
         if state == Some(&DeliveryState::Accepted) {
+            self.writer.denied.record_accepted(&sent.subject);
             // A request is completed by its reply.
             if sent.correlation.is_none() {
                 let outcome = if config.to.is_durable() && sent.is_durable {
@@ -571,12 +572,8 @@ impl SendingLink<'_> {
         if denied.is_some()
             && let Some((_, sent)) = suspect
         {
-            let entry = (now + DENIED_FOR, writer.reason(&sent.subject, &detail));
-            let denied = &mut self.writer.denied;
-            denied.retain(|_, (until, _)| now < *until);
-            if denied.len() < MAX_DENIED {
-                denied.insert(sent.subject.clone(), entry);
-            }
+            let reason = writer.reason(&sent.subject, &detail);
+            self.writer.denied.record_denial(&sent.subject, reason, now);
         }
         self.writer.serial_remaining = SERIAL_MESSAGES;
         Ok(ServeEnd::Interrupted)
