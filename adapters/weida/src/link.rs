@@ -31,6 +31,7 @@ mod outbox;
 pub(crate) mod receiver;
 pub(crate) mod remote;
 pub(crate) mod sender;
+mod silence;
 #[cfg(feature = "test-util")]
 pub(crate) mod simulated_site;
 pub(crate) mod stream;

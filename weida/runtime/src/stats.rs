@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use weida_protocol::PathRecord;
 
+use crate::quic_config::congestion::CubicWestwood;
+
 /// Statistics of one open connection of a dialing endpoint.
 ///
 /// `url` and `redials` describe the endpoint's address, and the other fields the connection.
@@ -37,6 +39,11 @@ pub struct TransportStats {
     pub tx: UdpCounts,
     /// UDP traffic received.
     pub rx: UdpCounts,
+    /// Frames of stream data, flow control and probes that were sent. The peer must acknowledge them.
+    pub ack_eliciting_frames_sent: u64,
+    /// Bytes that the peer has acknowledged on the current path. Unlike received traffic, they show
+    /// that it receives our packets. `None` unless the default congestion controller is used.
+    pub acknowledged_bytes: Option<u64>,
 }
 
 /// Statistics of a connection's network path.
@@ -129,6 +136,8 @@ impl RemoteStats {
 impl TransportStats {
     pub(crate) fn from_quinn(connection: &quinn::Connection) -> Self {
         let stats = connection.stats();
+        let controller = connection.congestion_state().into_any();
+        let controller = controller.downcast_ref::<CubicWestwood>();
         Self {
             path: PathStats {
                 rtt: stats.path.rtt,
@@ -149,6 +158,13 @@ impl TransportStats {
                 datagrams: stats.udp_rx.datagrams,
                 bytes: stats.udp_rx.bytes,
             },
+            // An unacknowledged frame of another type is followed by a probe.
+            ack_eliciting_frames_sent: stats.frame_tx.stream
+                + stats.frame_tx.max_data
+                + stats.frame_tx.max_stream_data
+                + stats.frame_tx.ping
+                + stats.frame_tx.immediate_ack,
+            acknowledged_bytes: controller.map(|controller| controller.acknowledged_bytes),
         }
     }
 }

@@ -34,6 +34,7 @@ use super::frame::{Frame, Purpose};
 use super::health::ReportPacer;
 use super::history::{DialHistory, UDP_TRIAL};
 use super::remote::{Linked, Remote, RemoteShared, RemoteState};
+use super::silence::{SilenceDetector, Traffic};
 use super::stream::LinkStream;
 use crate::runtime::{RuntimeContext, link_timeout};
 
@@ -55,9 +56,6 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest time between attempts to return to UDP, each of which costs about 7 kB.
 const MAX_UDP_INTERVAL: Duration = Duration::from_mins(30);
-
-/// A connection is silent if its packets have no answer for this long and three round trips.
-const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// A silent connection is closed after this long.
 const LOST_AFTER: Duration = Duration::from_secs(28);
@@ -368,25 +366,16 @@ impl Dialer {
 
     /// Dials whenever `connection` is silent. Returns `None` if nothing answers for too long.
     async fn replace_when_silent(&self, connection: &RawConnection) -> Option<Ending> {
+        let mut detector = SilenceDetector::new(Traffic::of(connection)?);
         loop {
-            let received = wait_for_silence(connection).await?;
+            wait_for_silence(connection, &mut detector, true).await?;
             let silent_at = Instant::now();
-            let has_answered = || {
-                connection
-                    .stats()
-                    .is_some_and(|stats| stats.rx.datagrams != received)
-            };
-            let answered = async {
-                while !has_answered() {
-                    sleep(SAMPLE_INTERVAL).await;
-                }
-            };
             tokio::select! {
                 biased;
-                () = answered => {}
+                answered = wait_for_silence(connection, &mut detector, false) => answered?,
                 next = self.connect(Timers::Link) => {
                     // Keeping the old connection saves sending its messages a second time.
-                    if !has_answered() {
+                    if detector.sample(Traffic::of(connection)?, Duration::ZERO) {
                         if !connection.is_tunneled() && is_prompt(&next, silent_at.elapsed()) {
                             return Some(Ending::Stalled(next));
                         }
@@ -615,24 +604,16 @@ fn is_prompt(connection: &RawConnection, took: Duration) -> bool {
     stats.is_some_and(|stats| took < head_start + SAMPLE_INTERVAL + 3 * stats.path.min_rtt)
 }
 
-/// Waits until the connection is silent, and returns the number of packets that it has received.
-async fn wait_for_silence(connection: &RawConnection) -> Option<u64> {
-    /// Acknowledgements get no answer, but they are not repeated either.
-    const MAX_UNANSWERED: u64 = 2;
-
-    let mut answered = connection.stats()?;
-    let mut waiting = Duration::ZERO;
+/// Waits until the connection is silent, or until it no longer is.
+async fn wait_for_silence(
+    connection: &RawConnection,
+    detector: &mut SilenceDetector,
+    is_silent: bool,
+) -> Option<()> {
     loop {
         sleep(SAMPLE_INTERVAL).await;
-        let stats = connection.stats()?;
-        if stats.rx.datagrams != answered.rx.datagrams {
-            answered = stats;
-            waiting = Duration::ZERO;
-        } else if stats.tx.datagrams > answered.tx.datagrams + MAX_UNANSWERED {
-            waiting += SAMPLE_INTERVAL;
-        }
-        if waiting > SILENT_AFTER + 3 * stats.path.rtt {
-            return Some(stats.rx.datagrams);
+        if detector.sample(Traffic::of(connection)?, SAMPLE_INTERVAL) == is_silent {
+            return Some(());
         }
     }
 }

@@ -93,7 +93,7 @@ const RECORD_BYTES: usize = 64;
 
 fn to_record(stats: &TransportStats) -> PathRecord {
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    let TransportStats { path, tx, rx } = stats;
+    let TransportStats { path, tx, rx, .. } = stats;
     PathRecord {
         rtt_us: micros(path.rtt),
         min_rtt_us: micros(path.min_rtt),

@@ -22,6 +22,7 @@ impl ControllerFactory for CubicWestwoodFactory {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         Box::new(CubicWestwood {
             cubic: Arc::clone(&self.0).build(now, current_mtu),
+            acknowledged_bytes: 0,
             westwood: Westwood {
                 window: 0,
                 mtu: current_mtu.into(),
@@ -39,6 +40,8 @@ impl ControllerFactory for CubicWestwoodFactory {
 pub(crate) struct CubicWestwood {
     cubic: Box<dyn Controller>,
     westwood: Westwood,
+    /// For the statistics, because quinn reports a new acknowledgement only to its controller.
+    pub(crate) acknowledged_bytes: u64,
 }
 
 #[derive(Clone)]
@@ -92,6 +95,7 @@ impl Controller for CubicWestwood {
         app_limited: bool,
         rtt: &RttEstimator,
     ) {
+        self.acknowledged_bytes += bytes;
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
         self.westwood.measure(now, bytes, rtt);
         // A window that is smaller than CUBIC's is not the one whose packets were acknowledged.
@@ -135,6 +139,7 @@ impl Controller for CubicWestwood {
         Box::new(Self {
             cubic: self.cubic.clone_box(),
             westwood: self.westwood.clone(),
+            acknowledged_bytes: self.acknowledged_bytes,
         })
     }
 

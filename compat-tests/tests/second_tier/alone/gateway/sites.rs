@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufStream, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback, publish};
-use weida_testkit::{TIMEOUT, TcpRelay, UdpRelay};
+use weida_testkit::{Direction, TIMEOUT, TcpRelay, UdpRelay};
 
 use crate::common::sites::{
     enroll, expect_both_directions, expect_status, send, start_hub, start_hub_with, start_site,
@@ -140,6 +140,44 @@ async fn site_uses_its_proxy_until_udp_works_and_misses_nothing() {
         .unwrap()
         .concat();
     assert!(head.starts_with(&format!("CONNECT {} ", relay.addr())));
+}
+
+/// The hub's packets keep arriving, as they do while it has messages to send or to repeat.
+#[tokio::test(flavor = "multi_thread")]
+async fn site_changes_to_tcp_when_only_its_outgoing_udp_is_dropped() {
+    let (hub, address) = start_hub().await;
+    // The site dials one port number over both protocols.
+    let (relay, fallback) = loop {
+        let relay = UdpRelay::start(address, 1).await.unwrap();
+        if let Ok(fallback) = TcpListener::bind(relay.addr()).await {
+            break (relay, fallback);
+        }
+    };
+    let mut tasks = tokio::task::JoinSet::new();
+    let site = start_site(&hub, relay.addr(), "").await;
+    enroll(&hub, &site).await;
+    expect_both_directions(&hub, &site).await;
+    expect_status(&site, r#""transport":"udp""#).await;
+    relay.cut_only(Direction::Up);
+    tasks.spawn(async move {
+        let mut connections = tokio::task::JoinSet::new();
+        loop {
+            let mut client = fallback.accept().await.unwrap().0;
+            let mut server = TcpStream::connect(address).await.unwrap();
+            connections.spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    let commands = async {
+        loop {
+            send(&hub, "commands/s7", "open").await;
+            send(&site, "plant/reading", "7").await;
+            tokio::time::sleep(Duration::from_millis(500)).await;
+        }
+    };
+    tokio::select! {
+        () = commands => {}
+        () = expect_status(&site, r#""transport":"tcp""#) => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
