@@ -2,6 +2,7 @@
 
 mod attacks;
 mod connection_resets;
+mod crowds;
 mod floods;
 mod many_clients;
 mod mqtt_mirrors;
