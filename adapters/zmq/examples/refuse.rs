@@ -1,5 +1,5 @@
 //! A publisher that admits only `public.` topics, and a subscriber that subscribes to another
-//! topic.
+//! topic. Then a second subscriber loses one of its prefixes, and keeps the other.
 #![expect(clippy::print_stdout, reason = "the example prints its result")]
 
 use weida_zmq::{Context, SocketOptions, SubSocket, XPubEvent, XPubSocket};
@@ -25,5 +25,23 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     if let Err(error) = subscriber.recv().await {
         println!("{error}"); // refused by tcp://127.0.0.1:PORT: not allowed
     }
+
+    let customer = SubSocket::new(&context)?;
+    customer.subscribe("public.news")?;
+    customer.subscribe("public.prices")?;
+    customer.connect(&endpoint)?;
+    while publisher.topics_count() < 2 {
+        if let XPubEvent::Subscribe { prefix, token, .. } = publisher.recv().await? {
+            publisher.admit(token, &prefix);
+        }
+    }
+    // `refuse` would end all subscriptions of the connection.
+    for peer in publisher.peers() {
+        publisher.revoke(peer.token(), "public.prices");
+    }
+    publisher.send("public.prices").await?;
+    publisher.send("public.news").await?;
+    let message = customer.recv().await?;
+    println!("{}", String::from_utf8_lossy(message.first())); // public.news
     Ok(())
 }

@@ -92,6 +92,7 @@ pub struct PeerSnapshot {
     pub recv_queue: usize,
     /// Message counters since the peer connected.
     pub traffic: Traffic,
+    pub(crate) key: PeerKey,
 }
 
 /// Identifies one connection of one pipe.
@@ -190,15 +191,20 @@ impl SocketCore {
 
     /// Returns the connected peers. Their `recv_queue` excludes prefetched messages.
     pub(crate) fn peers(&self) -> Vec<PeerSnapshot> {
-        let snapshot = |pipe: &Pipe| {
+        let snapshot = |(id, pipe): (&u64, &Pipe)| {
+            let info = &pipe.conn.as_ref()?.info;
             Some(PeerSnapshot {
-                info: Arc::clone(&pipe.conn.as_ref()?.info),
+                key: PeerKey {
+                    pipe: *id,
+                    connection: info.connection,
+                },
+                info: Arc::clone(info),
                 send_queue: pipe.out.len(),
                 recv_queue: pipe.inbox.len(),
                 traffic: pipe.traffic,
             })
         };
-        self.pipes.values().filter_map(snapshot).collect()
+        self.pipes.iter().filter_map(snapshot).collect()
     }
 
     /// Changes an option of an open socket. New high-water marks also apply to queued messages.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::halves::SendHalf;
 use super::handle::into_message;
 use super::macros::{impl_recv, impl_send, impl_split, socket};
-use crate::core::{PeerKey, Received};
+use crate::core::{PeerKey, PeerSnapshot, Received};
 use crate::engine::context::Context;
 use crate::error::Error;
 use crate::message::{Message, PeerInfo};
@@ -241,6 +241,15 @@ impl_publisher!(XPubSocket);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct EventToken(PeerKey);
 
+impl PeerSnapshot {
+    /// Returns the token of this connection, for [`XPubSocket::revoke`] and
+    /// [`XPubSocket::refuse_event`].
+    #[must_use]
+    pub const fn token(&self) -> EventToken {
+        EventToken(self.key)
+    }
+}
+
 /// An event received by an XPUB socket.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -260,7 +269,7 @@ pub enum XPubEvent {
         prefix: Bytes,
         /// The subscriber.
         peer: Arc<PeerInfo>,
-        /// Identifies the connection in calls to `unapply_event`.
+        /// Identifies the connection in calls to `revoke`.
         token: EventToken,
     },
     /// A peer sent a message that is not a subscription.
@@ -445,20 +454,24 @@ impl XPubSocket {
         self.handle.core().apply_subscription(token.0, &prefix)
     }
 
-    /// Manual mode: removes a subscription of the peer of an event, however often it was applied.
-    /// Returns `false` if it did not exist.
+    /// Takes back one prefix from a peer, however often it was admitted or applied. The peer stays
+    /// connected, keeps its other prefixes, and is not told. Messages in its queue are still sent.
     ///
-    /// # Errors
+    /// Returns `false` if the peer did not have the prefix, or has disconnected. You can
+    /// [`admit`](Self::admit) the prefix again for as long as the peer stays subscribed.
     ///
-    /// See [`XPubSocket::subscribe`].
-    pub fn unapply_event(
-        &mut self,
-        token: EventToken,
-        prefix: impl AsRef<[u8]>,
-    ) -> Result<bool, Error> {
-        self.handle
-            .core()
-            .remove_subscription(token.0, prefix.as_ref())
+    /// ```no_run
+    /// # fn f(mut publisher: weida_zmq::XPubSocket) {
+    /// for peer in publisher.peers() {
+    ///     if peer.info.user_id.as_deref() == Some("bob") {
+    ///         publisher.revoke(peer.token(), "prices.");
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    pub fn revoke(&mut self, token: EventToken, prefix: impl AsRef<[u8]>) -> bool {
+        let mut core = self.handle.core();
+        core.remove_subscription(token.0, prefix.as_ref()) == Ok(true)
     }
 
     /// Refuses the peer of the last [`XPubEvent::Subscribe`] event and closes its connection.
@@ -469,7 +482,8 @@ impl XPubSocket {
     ///
     /// The peer is sent `ERROR` with the reason (at most 255 bytes; anything but printable ASCII
     /// becomes `?`), and its queued messages are dropped. All of its subscriptions end and raise
-    /// [`XPubEvent::Unsubscribe`], as if it had disconnected. Other peers are not affected.
+    /// [`XPubEvent::Unsubscribe`], as if it had disconnected. Other peers are not affected. To deny
+    /// only one prefix, do not admit it, or [`revoke`](Self::revoke) it.
     ///
     /// libzmq and the `zeromq` crate reconnect automatically. From the third refusal of a peer
     /// within 10 s, the close is delayed by 1 s, doubling up to 30 s. With `refuse_hold_down` the

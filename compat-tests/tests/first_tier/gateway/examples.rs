@@ -16,6 +16,7 @@ async fn peers_and_refuse_examples_run_to_completion() {
     for (name, expected) in [
         ("examples/peers", "reply: HELLO"),
         ("examples/refuse", "not allowed"),
+        ("examples/refuse", "public.news"),
     ] {
         let mut example = Process::builder(bin(name).unwrap()).spawn().await.unwrap();
         assert!(

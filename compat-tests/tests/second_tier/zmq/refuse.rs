@@ -115,3 +115,30 @@ async fn hold_down_stops_libzmq_from_reconnecting() {
         "{report}"
     );
 }
+
+#[tokio::test]
+async fn libzmq_keeps_its_connection_and_other_prefixes_after_a_revocation() {
+    let mut peer = LibzmqPeer::start(Library::Wheel).await;
+    let context = Context::new();
+    let mut xpub = XPubSocket::with_admission(&context, SocketOptions::default()).unwrap();
+    let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
+    peer.start_job(&json!({
+        "type": "SUB", "do": "watch", "watched": endpoint.as_str(),
+        "subscribe": ["news", "prices"], "seconds": 3,
+    }))
+    .await;
+    while xpub.topics_count() < 2 {
+        let event = timeout(TIMEOUT, xpub.recv()).await.unwrap().unwrap();
+        if let XPubEvent::Subscribe { prefix, token, .. } = event {
+            assert!(xpub.admit(token, &prefix));
+        }
+    }
+    xpub.send("prices 1").await.unwrap();
+    let token = xpub.peers()[0].token();
+    assert!(xpub.revoke(token, "prices"));
+    xpub.send("prices 2").await.unwrap();
+    xpub.send("news 1").await.unwrap();
+    let report = peer.finish_job().await;
+    assert_eq!(report["messages"], json!(["prices 1", "news 1"]));
+    assert!(report["events"]["DISCONNECTED"].is_null(), "{report}");
+}

@@ -243,7 +243,8 @@ async fn revoked_subscription_ends_under_every_model() {
         for _ in 0..2 {
             xpub.apply_event(token, "A").unwrap();
         }
-        assert_eq!(xpub.unapply_event(token, "A"), Ok(true));
+        assert_eq!(xpub.peers()[0].token(), token);
+        assert!(xpub.revoke(token, "A") && !xpub.revoke(token, "A"));
         assert_eq!(xpub.topics_count(), 0, "{model:?}");
     }
 }
