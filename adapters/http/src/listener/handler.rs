@@ -21,6 +21,7 @@ use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{
     Envelope, HeaderNames, HeadersError, Principal, Reason, Rejection, Topic, Trace,
 };
+use weida_net::TlsClient;
 use weida_net::http::BodyError;
 
 use super::connection::{Connection, IDLE_TIMEOUT};
@@ -312,6 +313,11 @@ impl Connection {
                 frame = timeout_at(deadline, body.frame()) => frame,
                 () = memory.given_up() => return Err(RequestError::TooSlow),
             };
+            // The time for which a TLS record waits for memory does not count against the client.
+            if frame.is_err() && self.tls.as_ref().is_some_and(TlsClient::is_waiting) {
+                deadline = Instant::now() + settings.handshake_timeout();
+                continue;
+            }
             let frame = frame.map_err(|_| RequestError::TooSlow)?;
             let Some(frame) = frame.transpose().map_err(BodyError::from)? else {
                 // The route counts only the length toward its buffer.

@@ -173,6 +173,8 @@ impl ConnectionDriver {
     ///
     /// Afterwards another connection may take over the session.
     pub(crate) fn release(mut self, will: Option<Publish>) -> ReleasedConnection {
+        // This queues the copies that wait for memory, which are older than the will.
+        self.pacing = Pacing::default();
         if let Some(will) = will {
             let _transaction = self.session.journal().atomic_batch();
             self.session.persister().save_will(None);
@@ -549,10 +551,13 @@ impl ConnectionDriver {
                 ReasonCode::UnspecifiedError,
             ));
         }
+        // The first bytes after a wait for memory may be too few for a TLS record or a packet.
+        if self.is_over_budget || self.turns.is_waiting() || self.is_record_waiting() {
+            self.connection.restart_keep_alive(now.into_std());
+        }
         // A keep-alive timeout counts only if the socket is drained. Otherwise a PINGREQ may be
         // waiting unread.
         if self.is_input_drained
-            && !self.is_record_waiting()
             && let Some(violation) = self.connection.on_timeout(now.into_std())
         {
             self.server.metrics.keepalive_timeouts.add(1);

@@ -513,6 +513,13 @@ impl Connection {
         self.encoder().encode(packet, dst)
     }
 
+    /// Restarts the Keep Alive timer, because the server has not been reading.
+    pub(crate) fn restart_keep_alive(&mut self, now: Instant) {
+        if let Phase::Connected(established) = &mut self.phase {
+            established.keep_alive.on_packet(now);
+        }
+    }
+
     /// Returns the violation to close with if a deadline has passed.
     #[must_use]
     pub fn on_timeout(&self, now: Instant) -> Option<Violation> {

@@ -414,6 +414,8 @@ impl OutboundQueue {
                     self.count_overflow(full);
                     return Ok((self.reject(copy), JournalToken::COMMITTED));
                 }
+                // The publisher of a held copy is waiting already.
+                QueueFull::Block if can_wait && blocked_slot.is_none() => return Err(copy),
                 QueueFull::Block => return Ok(self.block(copy, blocked_slot)),
                 // Drop QoS 0 copies first if that frees the exhausted resource.
                 QueueFull::DropOldestQos0First

@@ -154,7 +154,11 @@ impl ConnectionDriver {
         let Some(packet) = &mut self.turns.current else {
             return Ok(());
         };
-        if packet.upload.poll_turn(cx).is_pending() {
+        let is_waiting = packet.upload.poll_turn(cx).is_pending();
+        if is_waiting || !was_paused {
+            self.progress.uploading_at = Some(self.now);
+        }
+        if is_waiting {
             // A client that blocks in its write does not read meanwhile.
             self.stalled_since = self.stalled_since.and(Some(self.now));
             return Ok(());

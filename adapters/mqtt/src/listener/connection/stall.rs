@@ -21,6 +21,8 @@ const SLOW_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct SubscriberProgress {
     /// When the oldest outstanding message was sent, or the last acknowledgement arrived.
     pub(super) unacknowledged_since: Option<Instant>,
+    /// When a large packet last waited or arrived. Acknowledgements cannot pass it.
+    pub(super) uploading_at: Option<Instant>,
     stalled: bool,
     pub(super) has_recovered: bool,
 }
@@ -29,6 +31,7 @@ impl SubscriberProgress {
     pub(super) const fn new(has_recovered: bool) -> Self {
         Self {
             unacknowledged_since: None,
+            uploading_at: None,
             stalled: false,
             has_recovered,
         }
@@ -53,15 +56,14 @@ impl ConnectionDriver {
         }
         // Possible deadlock: reading is paused because a route is full, while that route waits for
         // acknowledgements that are unread in the socket. Only closing the connection resolves
-        // that. A wait for a turn ends by itself.
+        // that.
         let mut in_flight = self.outgoing.in_flight.iter();
-        let unread = self.is_paused()
-            && !self.turns.is_waiting()
-            && in_flight.any(|entry| entry.copy.ticket.is_some());
+        let unread = self.is_paused() && in_flight.any(|entry| entry.copy.ticket.is_some());
         if !unread {
             return None;
         }
         let since = self.progress.unacknowledged_since?;
+        let since = self.progress.uploading_at.map_or(since, |at| at.max(since));
         Some(since + self.server.mqtt().write_stall.get().max(STALL_TIMEOUT))
     }
 
