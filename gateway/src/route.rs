@@ -358,8 +358,9 @@ impl RouteHandle {
         let rules = RouteRules::new(config, all, gateway_id, Arc::clone(&shared.stats));
         shared.ends.store(Some(Arc::new(self.ends.clone())));
         let route_tracer = RouteTracer::new(tracer, config);
-        let is_checked =
-            |rule: &&AclRule| !rule.deny_publish.is_empty() && !config.route.keeps_names();
+        // The operator has chosen where dead letters go, whatever their senders may publish.
+        let may_rename = !config.route.keeps_names() && !config.carries_dead_letters();
+        let is_checked = |rule: &&AclRule| may_rename && !rule.deny_publish.is_empty();
         let entries = graph::senders(config, all).into_iter();
         let sources = entries.filter_map(|entry| entry.from.clone());
         shared.engine.set_name(self.name().clone());
