@@ -246,7 +246,7 @@ alarms! {
     .lasting(90),
     PublishDenied = warning(
         "publish_denied",
-        "An MQTT broker has ended the connection with Not Authorized, and named no message.",
+        "A broker has ended the connection with Not Authorized, and named no message.",
         "Find the denied topic in the broker's log. Allow it for the gateway's login, or exclude it \
          from the route.",
     )
