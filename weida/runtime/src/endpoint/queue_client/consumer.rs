@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -216,8 +217,9 @@ impl QueueConsumer {
 
     /// Unsubscribes, returns the prefetched messages to the queue, and waits until the queue has
     /// received all earlier acknowledgements or the connection is lost, for up to
-    /// [`RuntimeConfig::linger`](crate::RuntimeConfig::linger). Dropping the last clone does the same
-    /// in the background. Messages that were received can still be acknowledged.
+    /// [`RuntimeConfig::linger`](crate::RuntimeConfig::linger) or one second, whichever is longer.
+    /// Dropping the last clone does the same in the background. Messages that were received can still
+    /// be acknowledged.
     ///
     /// This closes all clones, and ends their streams.
     ///
@@ -229,10 +231,10 @@ impl QueueConsumer {
         let shared = Arc::clone(self.state.dialer.shared());
         self.state.close();
         drop(self);
-        shared
-            .exec
-            .timeout(shared.config.linger, tasks.wait())
-            .await;
+        // A program that ends without lingering still expects this call to confirm its
+        // acknowledgements.
+        let limit = shared.config.linger.max(Duration::from_secs(1));
+        shared.exec.timeout(limit, tasks.wait()).await;
     }
 
     /// Closes the consumer, and deletes its durable subscription with all its messages.
