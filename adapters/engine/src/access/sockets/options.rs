@@ -29,7 +29,6 @@ const MIN_RTT_MICROS: usize = 148;
 const INFO_BYTES: usize = 152;
 
 /// The options that `nix` and `socket2` do not have.
-#[expect(unreachable_pub, reason = "the macro makes its types public")]
 mod declared {
     use nix::libc::{self, IPPROTO_TCP, SO_BUF_LOCK, SOL_SOCKET, TCP_INFO, TCP_WINDOW_CLAMP};
     use nix::{getsockopt_impl, setsockopt_impl, sockopt_impl};
