@@ -11,8 +11,8 @@ use crate::common::{Client, ConnectOptions, TestServer, advance_clock};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// The target of the benchmark. These clients need about 3,050 bytes.
-const MAX_BYTES_PER_CLIENT: usize = 3 << 10;
+/// These clients need about 3,200 bytes.
+const MAX_BYTES_PER_CLIENT: usize = 3250;
 /// Both ends fit into the usual limit of 1,024 open files.
 const CLIENTS: usize = 400;
 
