@@ -53,6 +53,7 @@ async fn fleet_that_acts_at_once_is_served_within_the_memory_limit() {
     }
 }
 
+#[expect(clippy::print_stdout, reason = "the figures explain a failure")]
 async fn run(plan: &Plan) {
     allow_open_files(plan.devices as u64 + 1024);
     let mut readers = Readers::start().await;
