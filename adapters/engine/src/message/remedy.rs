@@ -57,8 +57,8 @@ pub const SEND_UNCOMPRESSED: &str = "A route cannot read a compressed payload. T
 pub const CORRECT_TEMPLATE: &str = "Give the route a template that suits these messages, or exclude \
                                     them with `when`. `weida-gateway tap {route}` shows them.";
 /// A message has no valid name at its destination, as when its routing key is empty.
-pub const CORRECT_NAME: &str = "Correct the name in `to`, such as `to.topic`, or exclude these \
-                                messages with `when`.";
+pub const CORRECT_NAME: &str = "Correct the name in `to`, such as `to.topic`, or filter with \
+                                `when`. `weida-gateway tap {route}` shows the messages.";
 /// A listener does not accept the credentials of its clients.
 pub const ACCEPT_CREDENTIALS: &str = "Give the clients valid credentials, or change the listener's \
                                       login settings to accept those that they have.";
