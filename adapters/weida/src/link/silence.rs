@@ -1,4 +1,4 @@
-//! Detects that the hub no longer hears a connection.
+//! Detects that the hub no longer receives the packets of a connection.
 
 use std::time::Duration;
 
