@@ -414,7 +414,16 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         let Some(message) = self.message().cloned() else {
             return;
         };
-        let (dispatch, commit) = group.dispatch(&message, &self.context);
+        let (dispatch, commit) = match group.dispatch(&message, &self.context) {
+            Ok(dispatched) => dispatched,
+            Err(held) => {
+                self.result.matched += 1;
+                if let Some(waits) = &mut self.context.waits {
+                    waits.held.push(*held);
+                }
+                return;
+            }
+        };
         self.result.commit = self.result.commit.max(commit);
         match dispatch {
             Dispatch::Assigned(number) => {

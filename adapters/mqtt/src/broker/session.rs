@@ -50,7 +50,7 @@ pub(crate) use connection_handle::{
 };
 pub(crate) use copy::{CopyKey, InFlightCopy, MessageCopy, SharedQueue};
 pub(crate) use cost::Cost;
-pub(crate) use held::HeldCopy;
+pub(crate) use held::{AwaitedQueue, HeldCopy};
 pub(crate) use inbound_qos2::{InboundQos2, Qos2State};
 pub(crate) use journal::{
     AtomicBatch, CommitWaiter, ContentRef, Journal, NoopJournal, Persister, RetainedChange,
@@ -58,7 +58,7 @@ pub(crate) use journal::{
 };
 pub(crate) use key::TableKey;
 pub(crate) use queue::{
-    BacklogEntry, EnqueueResult, OutboundQueue, PullLimits, ReceiverLimits, StoredCopy,
+    BacklogEntry, EnqueueResult, Line, OutboundQueue, PullLimits, ReceiverLimits, StoredCopy,
 };
 pub(crate) use slots::{PrincipalLimits, SessionSlot, SessionSlots};
 pub(crate) use subscriptions::{Subscription, Subscriptions};
@@ -312,7 +312,7 @@ impl Session {
                 drop(outbound);
                 Ok(self.wake_for(pushed, wakes))
             }
-            Err(copy) => Err(Box::new(HeldCopy::new(self, copy, outbound.line()))),
+            Err(copy) => Err(HeldCopy::new(Arc::clone(self), copy, outbound.line())),
         }
     }
 

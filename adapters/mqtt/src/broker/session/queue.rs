@@ -24,7 +24,7 @@ use self::backlog::Backlog;
 pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
 use self::lazy_deque::LazyDeque;
 use self::missed::{MissedRetained, RetainedVersion};
-pub(super) use self::pacing::Line;
+pub(crate) use self::pacing::Line;
 use super::blocked::{BlockedCopy, BlockedPublish, BlockedPublishSlot};
 use super::queue_reservation::QueueReservation;
 use super::{

@@ -68,13 +68,15 @@ async fn busy_subscriber_loses_nothing_below_6_mib_whatever_the_size() {
 
 #[tokio::test]
 async fn publishers_wait_while_memory_is_short_for_a_subscriber_that_reads() {
-    for qos in [QoS::AtMostOnce, QoS::AtLeastOnce] {
+    let qos_levels = [QoS::AtMostOnce, QoS::AtLeastOnce];
+    let subscriptions = qos_levels.map(|qos| [("t", qos), ("$share/workers/t", qos)]);
+    for (filter, qos) in subscriptions.concat() {
         let mut config = config();
         // The queue has room for a few of these messages, and the burst has 6 MB.
         config.limits.max_held_bytes = Size::new(256 << 10);
         let server = TestServer::with_config(config).await;
         let mut reader = server.client("reader").await;
-        reader.subscribe("t", qos).await;
+        reader.subscribe(filter, qos).await;
         let reports = report(&server, 40, 10, 15_000).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
         tokio::join!(reports.join_all(), receive(&mut reader, 400));
@@ -83,11 +85,16 @@ async fn publishers_wait_while_memory_is_short_for_a_subscriber_that_reads() {
 
 #[tokio::test]
 async fn publisher_waits_for_memory_only_once_for_five_seconds() {
+    waits_once_for("t").await;
+    waits_once_for("$share/workers/t").await;
+}
+
+async fn waits_once_for(filter: &str) {
     let mut config = config();
     config.limits.max_held_bytes = Size::new(256 << 10);
     let server = TestServer::with_config(config).await;
     let mut reader = server.client("reader").await;
-    reader.subscribe("t", QoS::AtLeastOnce).await;
+    reader.subscribe(filter, QoS::AtLeastOnce).await;
     let mut camera = server.client("camera").await;
     camera.publish_acked("t", &vec![0; 100_000]).await;
     camera

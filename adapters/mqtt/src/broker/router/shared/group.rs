@@ -1,8 +1,8 @@
 //! Member selection and dispatch for one shared subscription.
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
@@ -12,7 +12,8 @@ use crate::broker::router::PublishContext;
 use crate::broker::session::message::Message;
 use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
-    JournalToken, MessageCopy, Persister, Reader, Session, SharedQueue, Subscription,
+    AwaitedQueue, HeldCopy, JournalToken, Line, MessageCopy, Persister, Reader, Session,
+    SharedQueue, Subscription,
 };
 use crate::broker::settlement::{DeliveryTicket, FanOutTracker, QueueOutcome, Recipient};
 use crate::codec::{QoS, TopicFilter};
@@ -49,6 +50,10 @@ struct ShareState {
     queue: ShareQueue,
     /// Whether a route waits for space because the full queue rejected its message.
     is_route_waiting: bool,
+    /// The publishers that wait for memory.
+    line: Weak<Line>,
+    /// Whether such a wait has timed out. No publisher waits again until the members keep up.
+    has_waited_out: bool,
 }
 
 /// The result of offering a message to a shared subscription.
@@ -85,6 +90,8 @@ impl ShareGroup {
                 next: 0,
                 queue: ShareQueue::new(filter.as_str(), settings, persister),
                 is_route_waiting: false,
+                line: Weak::new(),
+                has_waited_out: false,
             }),
             store_key,
             has_queued: AtomicBool::new(false),
@@ -108,19 +115,17 @@ impl ShareGroup {
     pub(super) fn restore(self: &Arc<Self>, messages: Vec<(u64, Arc<Message>)>) {
         let mut state = self.state.lock();
         for (seq, message) in messages {
-            state.queue.restore(self.stored_copy(seq, message));
+            state.queue.restore(self.stored_copy(seq, &message));
         }
         self.update_has_queued(&state);
     }
 
-    fn stored_copy(self: &Arc<Self>, seq: u64, message: Arc<Message>) -> MessageCopy {
-        let qos = message.publish().qos;
+    fn stored_copy(self: &Arc<Self>, seq: u64, message: &Arc<Message>) -> MessageCopy {
         MessageCopy {
-            share: Some(Arc::<Self>::clone(self)),
             queue_id: Some(QueueId::Shared(self.store_key)),
             stored_seq: seq,
             seq,
-            ..MessageCopy::new(message, qos)
+            ..self.copy_of(message)
         }
     }
 
@@ -163,16 +168,39 @@ impl ShareGroup {
         Some(state.members.len())
     }
 
-    /// Assigns a message to a member, or queues it until one has space.
+    /// Assigns a message to a member, or queues it until one has space. If the publisher can
+    /// pause, the copy is returned while the members read but there is no memory for it.
     pub(in crate::broker::router) fn dispatch(
         self: &Arc<Self>,
         message: &Arc<Message>,
         context: &PublishContext<'_>,
-    ) -> (Dispatch, JournalToken) {
+    ) -> Result<(Dispatch, JournalToken), Box<HeldCopy>> {
         let mut state = self.state.lock();
-        match context.tracker {
-            Some(tracker) => self.dispatch_routed(&mut state, message, context, tracker),
-            None => self.assign_or_queue(&mut state, message, context, None),
+        if let Some(tracker) = context.tracker {
+            return Ok(self.dispatch_routed(&mut state, message, context, tracker));
+        }
+        let copy = self.copy_of(message);
+        if context.waits.is_none() {
+            return Ok(self.assign_or_drop(&mut state, copy, context));
+        }
+        let origin = context.origin;
+        let must_line_up = state.line.strong_count() > 0 && state.is_worth_a_wait(&copy, origin);
+        let offered = if must_line_up {
+            Err(copy)
+        } else {
+            self.assign_or_queue(&mut state, copy, context, true)
+        };
+        offered.map_err(|copy| {
+            let group = Arc::clone(self);
+            let line = Line::join(&mut state.line);
+            HeldCopy::new(AwaitedGroup { group, origin }, copy, line)
+        })
+    }
+
+    fn copy_of(self: &Arc<Self>, message: &Arc<Message>) -> MessageCopy {
+        MessageCopy {
+            share: Some(Arc::<Self>::clone(self)),
+            ..MessageCopy::new(Arc::clone(message), message.publish().qos)
         }
     }
 
@@ -212,7 +240,11 @@ impl ShareGroup {
         if ticket.is_some() && !state.has_responsive_member() {
             ticket = ticket.and_then(DeliveryTicket::into_overdue);
         }
-        let (dispatch, commit) = self.assign_or_queue(state, message, context, ticket);
+        let copy = MessageCopy {
+            ticket,
+            ..self.copy_of(message)
+        };
+        let (dispatch, commit) = self.assign_or_drop(state, copy, context);
         match dispatch {
             Dispatch::Assigned(_) | Dispatch::Queued => tracker.record(outcome),
             Dispatch::Dropped => tracker.record(QueueOutcome::Dropped),
@@ -222,26 +254,36 @@ impl ShareGroup {
         (dispatch, commit)
     }
 
-    /// Gives a message to a member, or queues it.
-    fn assign_or_queue(
-        self: &Arc<Self>,
+    /// Gives a copy to a member, queues it, or applies the overflow policy.
+    fn assign_or_drop(
+        &self,
         state: &mut ShareState,
-        message: &Arc<Message>,
+        copy: MessageCopy,
         context: &PublishContext<'_>,
-        ticket: Option<DeliveryTicket>,
     ) -> (Dispatch, JournalToken) {
-        let qos = message.publish().qos;
-        let mut copy = MessageCopy {
-            ticket,
-            share: Some(Arc::<Self>::clone(self)),
-            ..MessageCopy::new(Arc::clone(message), qos)
-        };
-        let first = self.first_candidate(state, message, context.origin);
+        self.assign_or_queue(state, copy, context, false)
+            .unwrap_or((Dispatch::Dropped, JournalToken::COMMITTED))
+    }
+
+    /// Gives a copy to a member, or queues it. Returns it only if its publisher `can_wait` and should.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    fn assign_or_queue(
+        &self,
+        state: &mut ShareState,
+        mut copy: MessageCopy,
+        context: &PublishContext<'_>,
+        can_wait: bool,
+    ) -> Result<(Dispatch, JournalToken), MessageCopy> {
+        let qos = copy.qos;
+        let first = self.first_candidate(state, &copy.message, context.origin);
         let can_queue = qos != QoS::AtMostOnce && context.receivers.is_none();
         // Do not overtake queued messages. QoS 0 is not ordered relative to them.
         if state.queue.is_empty() || qos == QoS::AtMostOnce {
             copy = match offer(&state.members, first, copy, Readiness::Now) {
-                Ok((index, commit)) => return (self.record_assignment(state, index), commit),
+                Ok((index, commit)) => {
+                    state.has_waited_out = false;
+                    return Ok((self.record_assignment(state, index), commit));
+                }
                 Err(copy) => copy,
             };
         }
@@ -250,22 +292,35 @@ impl ShareGroup {
             if let Some(ticket) = copy.ticket.take() {
                 ticket.rejected();
             }
-            return (Dispatch::TooLarge, JournalToken::COMMITTED);
+            return Ok((Dispatch::TooLarge, JournalToken::COMMITTED));
         }
+        let should_wait = can_wait && state.is_worth_a_wait(&copy, context.origin);
         if !can_queue {
             // The copy cannot use the group's queue, so queue it at any connected member.
             return match offer(&state.members, first, copy, Readiness::Connected) {
-                Ok((index, commit)) => (self.record_assignment(state, index), commit),
+                Ok((index, commit)) => Ok((self.record_assignment(state, index), commit)),
+                Err(copy) if should_wait => Err(copy),
                 Err(copy) if is_connected(&state.members) => {
                     state.queue.discard(copy);
-                    (Dispatch::Dropped, JournalToken::COMMITTED)
+                    Ok((Dispatch::Dropped, JournalToken::COMMITTED))
                 }
-                Err(_) => (Dispatch::NoMember, JournalToken::COMMITTED),
+                Err(_) => Ok((Dispatch::NoMember, JournalToken::COMMITTED)),
             };
         }
         if state.members.is_empty() {
-            return (Dispatch::NoMember, JournalToken::COMMITTED);
+            return Ok((Dispatch::NoMember, JournalToken::COMMITTED));
         }
+        self.enqueue(state, copy, should_wait)
+    }
+
+    /// Appends a copy to the group's queue. Without memory, returns it if its publisher `should_wait`.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    fn enqueue(
+        &self,
+        state: &mut ShareState,
+        copy: MessageCopy,
+        should_wait: bool,
+    ) -> Result<(Dispatch, JournalToken), MessageCopy> {
         let was_empty = state.queue.is_empty();
         let mut members = state.members.iter();
         // A member can be idle although the queue is non-empty, if it is ineligible for the first
@@ -273,15 +328,16 @@ impl ShareGroup {
         let idle = members.find(|member| member.is_ready(&copy, Readiness::Now));
         let idle = idle.map(|member| Arc::clone(&member.session));
         let durable = has_durable_member(state);
-        let reader = if state.has_responsive_member() {
-            Reader::Reading
+        let (queued, commit) = if should_wait {
+            (true, state.queue.try_push_back(copy, durable)?)
+        } else if state.has_responsive_member() {
+            state.queue.push_back(copy, durable, Reader::Reading)
         } else {
-            Reader::Absent
+            state.queue.push_back(copy, durable, Reader::Absent)
         };
-        let (queued, commit) = state.queue.push_back(copy, durable, reader);
         self.has_queued.store(true, Ordering::Release);
         if was_empty {
-            // A member may have gained space, and found the queue empty, since the offer above.
+            // A member may have gained space, and found the queue empty, since it was offered the copy.
             self.drain_queue(state);
         }
         if let Some(idle) = idle
@@ -294,7 +350,7 @@ impl ShareGroup {
         } else {
             Dispatch::Dropped
         };
-        (dispatch, commit)
+        Ok((dispatch, commit))
     }
 
     /// Drops the members and the queued messages, which have references to the group. Their rows
@@ -397,6 +453,7 @@ impl SharedQueue for ShareGroup {
             state.queue.put_back(copy);
         }
         self.update_has_queued(&state);
+        Line::wake(&state.line);
         if !state.queue.is_congested() && std::mem::take(&mut state.is_route_waiting) {
             session.notify_routes();
         }
@@ -426,7 +483,59 @@ impl SharedQueue for ShareGroup {
     }
 }
 
+/// A group, as a publisher that waits for memory sees it.
+#[derive(Debug)]
+struct AwaitedGroup {
+    group: Arc<ShareGroup>,
+    /// The number of the publisher's session.
+    origin: Option<u64>,
+}
+
+impl AwaitedGroup {
+    fn context(&self) -> PublishContext<'static> {
+        PublishContext {
+            origin: self.origin,
+            ..PublishContext::default()
+        }
+    }
+}
+
+impl AwaitedQueue for AwaitedGroup {
+    fn offer(&self, copy: MessageCopy) -> Result<JournalToken, MessageCopy> {
+        let state = &mut self.group.state.lock();
+        let (_, commit) = self
+            .group
+            .assign_or_queue(state, copy, &self.context(), true)?;
+        Ok(commit)
+    }
+
+    fn push(&self, copy: MessageCopy) -> JournalToken {
+        let state = &mut self.group.state.lock();
+        self.group.assign_or_drop(state, copy, &self.context()).1
+    }
+
+    fn mark_waited_out(&self) {
+        self.group.state.lock().has_waited_out = true;
+    }
+}
+
 impl ShareState {
+    /// Returns whether the publisher of `copy` should wait if there is no memory for it: a member
+    /// reads, and the backlog is far from its limit.
+    fn is_worth_a_wait(&self, copy: &MessageCopy, origin: Option<u64>) -> bool {
+        // As for a session, a QoS 2 copy must be stored together with its packet identifier.
+        let must_store_now = copy.qos == QoS::ExactlyOnce && has_durable_member(self);
+        if self.has_waited_out || must_store_now || !self.queue.is_short(copy.message.cost()) {
+            return false;
+        }
+        self.members.iter().any(|member| {
+            // A paused client could not acknowledge its own copies.
+            Some(member.session.number()) != origin
+                && member.is_eligible(copy)
+                && member.session.outbound().is_worth_a_wait(copy)
+        })
+    }
+
     fn has_responsive_member(&self) -> bool {
         let mut members = self.members.iter();
         members.any(|member| member.session.outbound().is_responsive())

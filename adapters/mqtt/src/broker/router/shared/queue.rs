@@ -98,7 +98,27 @@ impl ShareQueue {
             };
             self.evict(oldest);
         }
-        let commit = if durable {
+        (true, self.append(copy))
+    }
+
+    /// Like [`push_back`](Self::push_back) for a member that reads, but returns the copy instead of
+    /// applying the overflow policy.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    pub(super) fn try_push_back(
+        &mut self,
+        mut copy: MessageCopy,
+        durable: bool,
+    ) -> Result<JournalToken, MessageCopy> {
+        self.is_durable = durable;
+        if !self.reserve(&mut copy, self.bytes, Reader::Reading) {
+            return Err(copy);
+        }
+        Ok(self.append(copy))
+    }
+
+    /// Appends a copy whose memory is reserved.
+    fn append(&mut self, mut copy: MessageCopy) -> JournalToken {
+        let commit = if self.is_durable {
             let seq = self.seqs.end;
             self.seqs.end += 1;
             self.persister.store_copy(&mut copy, seq, false)
@@ -107,7 +127,7 @@ impl ShareQueue {
             JournalToken::COMMITTED
         };
         self.copies.push_back(copy);
-        (true, commit)
+        commit
     }
 
     /// Undoes [`pop_front`](Self::pop_front).
@@ -161,6 +181,11 @@ impl ShareQueue {
     /// Returns whether the queue is full and would drop a new copy rather than an old one.
     pub(super) fn rejects(&self, bytes: usize, may_evict: bool) -> bool {
         !(self.fits(bytes) || (may_evict && self.drops_oldest()))
+    }
+
+    /// Returns whether the queue is below three quarters of its limit, and that allows `bytes` more.
+    pub(super) fn is_short(&self, bytes: usize) -> bool {
+        self.bytes <= self.settings.queue.bytes / 4 * 3 && self.fits_queue(bytes)
     }
 
     /// Returns whether the queue is more than half full.

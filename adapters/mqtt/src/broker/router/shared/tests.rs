@@ -113,7 +113,8 @@ fn publish_that_races_with_the_last_member_leaving_finds_no_member() {
     let group = router.stored_shares().into_values().next().unwrap();
     let filter = router.shares.groups.lock().keys().next().cloned().unwrap();
     router.shares.leave(&filter, &leaving);
-    let (dispatch, _) = group.dispatch(&test_message("t/1"), &PublishContext::default());
+    let dispatched = group.dispatch(&test_message("t/1"), &PublishContext::default());
+    let (dispatch, _) = dispatched.unwrap();
     assert_eq!(dispatch, Dispatch::NoMember);
 }
 

@@ -12,7 +12,7 @@
 //!
 //! Publishers also wait, in a [`Line`], while a subscriber's queue is short but memory is scarce.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
@@ -22,17 +22,33 @@ use crate::codec::QoS;
 
 /// The publishers that wait for memory in one queue.
 #[derive(Debug, Default)]
-pub(in crate::broker::session) struct Line {
+pub(crate) struct Line {
     /// Held by the first. The others wait for it in the order of their arrival.
     pub(in crate::broker::session) order: Mutex<()>,
     /// Notified when copies have left the queue.
     pub(in crate::broker::session) released: Notify,
 }
 
+impl Line {
+    /// Returns the line that `slot` refers to, or starts one. It exists while a publisher waits.
+    pub(crate) fn join(slot: &mut Weak<Self>) -> Arc<Self> {
+        let line = slot.upgrade().unwrap_or_default();
+        *slot = Arc::downgrade(&line);
+        line
+    }
+
+    /// Lets the first publisher in the line of `slot` try again.
+    pub(crate) fn wake(slot: &Weak<Self>) {
+        if let Some(line) = slot.upgrade() {
+            line.released.notify_one();
+        }
+    }
+}
+
 impl OutboundQueue {
     /// Returns whether the publisher of `copy` should wait if there is no memory for it: the client
     /// reads, and its backlog is below three quarters of its limit.
-    pub(super) fn is_worth_a_wait(&self, copy: &MessageCopy) -> bool {
+    pub(crate) fn is_worth_a_wait(&self, copy: &MessageCopy) -> bool {
         // The publisher's packet identifier is stored at once. After a crash, its resend would count
         // as a duplicate, although the copy was not stored yet.
         let must_store_now =
@@ -46,11 +62,9 @@ impl OutboundQueue {
         self.line.strong_count() > 0 && self.is_worth_a_wait(copy)
     }
 
-    /// Returns the line of publishers that wait for memory. It exists while one of them does.
+    /// Returns the line of publishers that wait for memory.
     pub(in crate::broker::session) fn line(&mut self) -> Arc<Line> {
-        let line = self.line.upgrade().unwrap_or_default();
-        self.line = Arc::downgrade(&line);
-        line
+        Line::join(&mut self.line)
     }
 
     /// Records that a publisher has waited for memory in vain.
@@ -79,9 +93,7 @@ impl OutboundQueue {
     /// The distance from the half-full mark sets how fast a client must be to count as keeping up.
     /// It is smaller for QoS 0, whose buffer is larger.
     pub(super) fn check_caught_up(&mut self) {
-        if let Some(line) = self.line.upgrade() {
-            line.released.notify_one();
-        }
+        Line::wake(&self.line);
         self.has_waited_out &= self.qos0_bytes + self.unacked_bytes > 0;
         if self.caught_up.is_some() && !self.is_qos0_above(3) && !self.is_unacked_above(1) {
             self.resume_publishers();
