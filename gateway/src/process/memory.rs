@@ -194,11 +194,14 @@ mod tests {
         let mut schedule = ReleaseSchedule::new(now);
         // Returns the seconds at which a release is due.
         let mut run = |seconds: u64, mib: u64, level| {
-            let due = (1..=seconds).filter(|_| {
+            let mut due = Vec::new();
+            for second in 1..=seconds {
                 now += Duration::from_secs(1);
-                schedule.take_due(mib << 20, level, now)
-            });
-            Vec::from_iter(due)
+                if schedule.take_due(mib << 20, level, now) {
+                    due.push(second);
+                }
+            }
+            due
         };
         let steady = run(200, 10, PressureLevel::None);
         assert_eq!(steady, [1, 3, 7, 15, 31, 63, 127, 191]);
