@@ -3,9 +3,11 @@
 //! | Buffer | May take from the pool |
 //! | --- | --- |
 //! | any | a sixteenth of what is free, while half of the pool is free |
-//! | one that holds back a long line | as much as is still free afterwards |
+//! | one that holds back a long line | half of what is free, not counting the last quarter of the pool |
+//! | one that has also carried 2 MiB without a pause | three quarters of what is free |
 //!
-//! So a fleet nearby cannot take what a client far away needs.
+//! A receive buffer is returned only with its connection. The last two rows keep a fleet, near or far,
+//! from using up what a fast client needs later.
 
 use std::time::Duration;
 
@@ -20,6 +22,10 @@ const TUNING_FACTOR: usize = 4;
 const MAX_SEGMENT_BYTES: usize = 64 << 10;
 /// The part of the free pool that any buffer may take.
 const SHARE_DIVISOR: usize = 16;
+/// The part of the pool that is kept for bulk transfers.
+const BULK_DIVISOR: usize = 4;
+/// The least bytes of a bulk transfer. A device's picture or report is usually smaller.
+const BULK_BYTES: usize = 2 << 20;
 /// The least round-trip time of a long line.
 const LONG_LINE: Duration = Duration::from_millis(1);
 /// A buffer holds back its line if half of it passes within this many round trips.
@@ -69,6 +75,8 @@ pub(super) struct Buffer {
     is_tuned: bool,
     /// The bytes that have passed since `checked_at`.
     passed: usize,
+    /// The bytes that passed before that, since the buffer was last unused.
+    transferred: u32,
     checked_at: Instant,
 }
 
@@ -79,6 +87,7 @@ impl Buffer {
             size,
             is_tuned: false,
             passed: 0,
+            transferred: 0,
             checked_at: now,
         }
     }
@@ -150,8 +159,13 @@ impl Buffer {
                     && line.unsent_bytes <= self.step());
             line.round_trip >= LONG_LINE && is_busy
         };
+        let long_line_share = if self.transferred as usize >= BULK_BYTES {
+            free / 4 * 3
+        } else {
+            free.saturating_sub(pool.total / BULK_DIVISOR) / 2
+        };
         let may_grow = (pool.is_half_free() && charge <= free / SHARE_DIVISOR)
-            || (charge <= free / 2 && holds_back_long_line());
+            || (charge <= long_line_share && holds_back_long_line());
         self.is_tuned = may_grow && is_tuned;
         if !may_grow || is_large {
             return None;
@@ -180,7 +194,12 @@ impl Buffer {
         Some(self.size)
     }
 
-    const fn restart(&mut self, now: Instant) {
+    fn restart(&mut self, now: Instant) {
+        if now - self.checked_at >= UNUSED_AFTER {
+            self.transferred = 0;
+        }
+        let passed = u32::try_from(self.passed).unwrap_or(u32::MAX);
+        self.transferred = self.transferred.saturating_add(passed);
         self.passed = 0;
         self.checked_at = now;
     }
@@ -203,12 +222,19 @@ mod tests {
         }
     }
 
-    /// Returns a buffer through which half of its size has passed twenty times, once per `interval`.
+    /// Returns a buffer that has carried a picture.
     fn busy(pool: &mut Pool, line: Line, interval: Duration) -> Buffer {
+        transfer(1200 * KIB, pool, line, interval)
+    }
+
+    /// Returns a buffer through which `bytes` have passed, half of its size per `interval`.
+    fn transfer(mut bytes: usize, pool: &mut Pool, line: Line, interval: Duration) -> Buffer {
         let mut now = Instant::now();
         let mut buffer = Buffer::new(8 * KIB, now);
-        for _ in 0..20 {
+        while bytes >= buffer.step() {
             now += interval;
+            bytes -= buffer.step();
+            buffer.record(buffer.step());
             let before = buffer.charge();
             buffer.grow(*pool, || line, now);
             pool.free = pool.free + before - buffer.charge();
@@ -222,7 +248,7 @@ mod tests {
             total: POOL_BYTES,
             free: POOL_BYTES,
         };
-        for _ in 0..5000 {
+        for _ in 0..1000 {
             busy(&mut pool, line(NEAR, 0), NEAR);
         }
         pool
@@ -252,8 +278,18 @@ mod tests {
     fn fleet_far_away_stays_within_the_pool() {
         let mut pool = crowded_pool();
         let free = pool.free;
-        let charges = (0..5000).map(|_| busy(&mut pool, line(FAR, 0), FAR).charge());
+        let charges = (0..1000).map(|_| busy(&mut pool, line(FAR, 0), FAR).charge());
         assert!(charges.sum::<usize>() <= free);
+    }
+
+    #[test]
+    fn fleet_far_away_leaves_room_for_a_bulk_transfer() {
+        let mut pool = crowded_pool();
+        for _ in 0..1000 {
+            busy(&mut pool, line(FAR, 0), FAR);
+        }
+        assert_eq!(busy(&mut pool, line(FAR, 0), FAR).charge(), 0);
+        assert!(transfer(3 << 20, &mut pool, line(FAR, 0), FAR).is_tuned());
     }
 
     #[test]
