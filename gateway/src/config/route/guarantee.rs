@@ -176,8 +176,9 @@ impl RouteDraft {
     }
 
     fn is_fan_out(&self) -> bool {
-        self.sink.handover.is_fan_out()
-            || (self.source.origin.flow == Flow::FanOut && !self.is_reliable())
+        // A reader may have stored messages of former writers, which need their confirmations.
+        let is_from_fan_out = self.source.origin.flow == Flow::FanOut && !self.is_reader();
+        self.sink.handover.is_fan_out() || (is_from_fan_out && !self.is_reliable())
     }
 
     /// Returns whether the source's request is completed only by the destination's reply, not by an
@@ -215,10 +216,13 @@ impl RouteDraft {
     }
 
     fn default_ack_on(&self) -> AckOn {
+        // The level also applies to a reader's stored messages, so only its own key may lower it.
+        let accepts_loss =
+            self.accepts_loss() && (!self.is_reader() || self.section.has("delivery"));
         // A weida peer may read concurrent transfers in any order. So an ordered route must wait
         // until the peer reports a message as accepted.
-        let needs_reports = !self.accepts_loss() || self.options.ordering != Ordering::None;
-        let is_unconfirmed = self.accepts_loss() || self.sink.handover.confirms < Level::Receipt;
+        let needs_reports = !accepts_loss || self.options.ordering != Ordering::None;
+        let is_unconfirmed = accepts_loss || self.sink.handover.confirms < Level::Receipt;
         if self.waits_for_reply() {
             AckOn::Reply
         } else if self.is_fan_out() || self.is_request && self.source.origin.unbounded_peer_latency

@@ -132,7 +132,7 @@ struct Exception {
     reason: &'static str,
 }
 
-const EXCEPTIONS: [Exception; 4] = [
+const EXCEPTIONS: [Exception; 5] = [
     Exception {
         source: None,
         keys: &["overflow = 'reject'"],
@@ -152,6 +152,11 @@ const EXCEPTIONS: [Exception; 4] = [
         source: Some("timer"),
         keys: &["'block'", "'drop-oldest'", "ack_on = 'sent'"],
         reason: "a timer does not wait for its readers, so they are at-most-once",
+    },
+    Exception {
+        source: Some("weida publisher"),
+        keys: &[],
+        reason: "a reader waits for confirmations, which the messages of former writers need",
     },
 ];
 

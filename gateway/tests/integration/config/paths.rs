@@ -3,7 +3,7 @@
 use tokio::time::Instant;
 use weida_engine::DeliveryClass::{AtLeastOnce, AtMostOnce};
 use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
-use weida_engine::{Envelope, Guarantee, PriorGuarantee, RouteId, SourceKind, Topic};
+use weida_engine::{AckOn, Envelope, Guarantee, PriorGuarantee, RouteId, SourceKind, Topic};
 
 use crate::common::config::{assert_valid, codes, load_with, repository_path};
 
@@ -136,6 +136,25 @@ fn writers_cannot_lower_the_guarantee_of_a_stored_message() {
         Guarantee::AtMostOnce,
         "its own key can"
     );
+}
+
+#[test]
+fn only_its_own_key_lets_a_reader_release_unconfirmed_messages() {
+    let trust = format!("\n[identity]\ntrust = ['sha256:{}']", "ab".repeat(32));
+    let lossy = "delivery = 'at-most-once'";
+    let publisher = "weida = 'weida://hub:1/in', pattern = 'subscribe'";
+    let peer = "weida = 'weida://hub:1/out'";
+    for (to, level) in [(TO_B, AckOn::Receipt), (peer, AckOn::Accepted)] {
+        let ack_on = |routes: &[(&str, &str)], keys: &str| {
+            let text = with_routes(routes) + keys + &trust;
+            let (config, _) = load_with(&text, &[]).expect("at most warnings");
+            let reader = config.routes.iter().find(|route| route.is_reader());
+            reader.expect("a reader").sink_route().ack_on
+        };
+        assert_eq!(ack_on(&[(READ, to), (A, WRITE)], lossy), level);
+        assert_eq!(ack_on(&[(READ, to), (publisher, WRITE)], ""), level);
+        assert_eq!(ack_on(&[(A, WRITE), (READ, to)], lossy), AckOn::Sent);
+    }
 }
 
 #[test]
