@@ -394,7 +394,7 @@ impl RouteHandle {
             .send_replace(self.config.period().map(|period| Timer {
                 period,
                 ticks_at_start: period > timer::LONGEST_FIRST_WAIT && !self.config.filters(),
-                topic: Topic::new(self.config.source.syntax, self.name().as_str()),
+                topic: Topic::new(self.config.source.topics.syntax, self.name().as_str()),
                 ends: self.ends.clone(),
                 clock: timer::system_clock,
             }));

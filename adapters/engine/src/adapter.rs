@@ -48,8 +48,8 @@ pub use self::bind_retries::{BindRetries, BindRetry, MaybeBound};
 pub use self::caps::{
     Acks, DeadLetterOverflow, Exchange, Flow, GraphNode, Handover, HttpRequests, InstanceCaps,
     Origin, OwnPath, PayloadEncoder, Place, Preview, ReadAhead, Receiver, Rejections, Replies,
-    Senders, SinkCaps, SinkOrder, SinkPreview, SinkTexts, SourceCaps, SourceTexts, Spread,
-    Subscriptions, Support, TextTemplate,
+    Senders, SinkCaps, SinkOrder, SinkPreview, SinkTexts, SourceCaps, SourceTexts, SourceTopics,
+    Spread, Subscriptions, Support, TextTemplate,
 };
 pub use self::component::{
     ClientSession, Component, ComponentError, PreparedReload, Reload, ReloadPlan, Task,

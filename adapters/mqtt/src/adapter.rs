@@ -33,7 +33,7 @@ const fn sink_exchange(sink: &SinkConfig) -> Exchange {
 /// Describes what the sources at listeners and at brokers have in common.
 fn source_caps(filters: Vec<String>, qos: u8) -> SourceCaps {
     let mut caps = SourceCaps::new(&MQTT);
-    caps.filters = filters;
+    caps.topics.filters = filters;
     caps.origin.acks_in_order = true;
     caps.origin.flow = Flow::Impatient;
     if qos == 0 {

@@ -10,7 +10,7 @@ use weida_engine::adapter::{
     Acks, Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, Deletions,
     EndContext, Exchange, Flow, GatewaySettings, GraphNode, Handover, Instance, InstanceCaps,
     Place, ProbeResult, ReadAhead, Rejections, Replies, SinkCaps, SinkTexts, SourceCaps,
-    Subscriptions, Support, Task,
+    SourceTopics, Subscriptions, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, format_size};
 use weida_engine::engine::Unroutable;
@@ -86,8 +86,9 @@ impl Adapter for NatsAdapter {
     ) -> SourceCaps {
         let broker = cx.instance();
         source.check(&broker.options.nats.inbox_prefix, cx.section, out);
+        let filters = source.subject.iter().map(Subject::to_string);
         let mut caps = SourceCaps {
-            filters: source.subject.iter().map(Subject::to_string).collect(),
+            topics: SourceTopics::new(&NATS, filters.collect()),
             reply_prefixes: routes::inbox_prefixes(&broker.options.nats.inbox_prefix),
             node: GraphNode::Broker(broker.name.to_string()),
             place: place(source.bucket.as_deref()),
@@ -99,7 +100,7 @@ impl Adapter for NatsAdapter {
         if source.bucket.is_some() {
             caps.read_ahead = ReadAhead::MaxInFlight;
             caps.origin.acks = Acks::None("a bucket watch can skip intermediate values");
-            caps.filters = vec![source.watched_keys().to_owned()];
+            caps.topics.filters = vec![source.watched_keys().to_owned()];
         } else if source.stream.is_some() {
             caps.origin.flow = Flow::Queue;
             caps.read_ahead = ReadAhead::MaxInFlight;
@@ -117,8 +118,8 @@ impl Adapter for NatsAdapter {
             caps.readers_compete = source.queue.is_some();
             caps.texts.losses.push(core_loss());
         }
-        if caps.filters.is_empty() {
-            caps.filters.push(">".to_owned());
+        if caps.topics.filters.is_empty() {
+            caps.topics.filters.push(">".to_owned());
         }
         caps
     }

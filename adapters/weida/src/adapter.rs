@@ -126,7 +126,7 @@ impl Adapter for WeidaAdapter {
             cx.section.reject(&["pattern"], "`$sites`", out);
             let mut caps = SourceCaps::new(&WEIDA);
             caps.address = Some(source.weida.clone());
-            caps.filters = vec!["#".to_owned()];
+            caps.topics.filters = vec!["#".to_owned()];
             caps.origin.can_retain_undeliverable = false;
             return caps;
         }
@@ -136,9 +136,10 @@ impl Adapter for WeidaAdapter {
             own_path,
 
             address: Some(source.weida.clone()),
-            filters: Vec::from_iter(filters.iter().map(|filter| filter.as_str().to_owned())),
             ..SourceCaps::new(&WEIDA)
         };
+        caps.topics.filters =
+            Vec::from_iter(filters.iter().map(|filter| filter.as_str().to_owned()));
         caps.origin.senders.has_peer_names = true;
         caps.texts.loop_header = "extension 65";
         if !binds {

@@ -295,11 +295,18 @@ impl SinkConfig {
             return check_address(&mut self.weida, binds, cx, out);
         };
         if let Some(source) = cx.scope.source {
-            let no_filter = source.filters.is_empty().then_some("");
-            let mut filters = source.filters.iter().map(String::as_str).chain(no_filter);
-            if let Some(error) =
-                filters.find_map(|filter| path.selector.check_source(source.syntax, filter).err())
-            {
+            let no_filter = source.topics.filters.is_empty().then_some("");
+            let mut filters = source
+                .topics
+                .filters
+                .iter()
+                .map(String::as_str)
+                .chain(no_filter);
+            if let Some(error) = filters.find_map(|filter| {
+                path.selector
+                    .check_source(source.topics.syntax, filter)
+                    .err()
+            }) {
                 report!(out, error "E036" at cx.section.value("weida"), "{error}";
                     help: "give the source's filter a single-level wildcard for the peer's name");
             }

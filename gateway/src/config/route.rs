@@ -367,10 +367,10 @@ impl RouteConfig {
     #[must_use]
     pub fn subscribes_to(&self, topic: &str) -> bool {
         let source = &self.source;
-        let matches = |filter: &String| source.syntax.subscription_matches(filter, topic);
+        let matches = |filter: &String| source.topics.syntax.subscription_matches(filter, topic);
         let has_prefix = |prefix: &String| topic.starts_with(prefix);
-        (source.filters.is_empty() || source.filters.iter().any(matches))
-            && (source.prefixes.is_empty() || source.prefixes.iter().any(has_prefix))
+        (source.topics.filters.is_empty() || source.topics.filters.iter().any(matches))
+            && (source.topics.prefixes.is_empty() || source.topics.prefixes.iter().any(has_prefix))
     }
 
     /// Splits the topic of a test message from its query, which is empty unless the route reads

@@ -108,14 +108,14 @@ impl MatchWatch {
     fn compare(&mut self, config: &RouteConfig, topics: &[&str]) {
         let source = &config.source;
         let patterns = patterns(config);
-        let has_filters = !(source.filters.is_empty() && source.prefixes.is_empty());
+        let has_filters = !(source.topics.filters.is_empty() && source.topics.prefixes.is_empty());
         for &topic in topics {
             let distance = |pattern: &&str| {
-                if source.prefixes.is_empty() {
-                    edit_distance(source.syntax, pattern, topic)
+                if source.topics.prefixes.is_empty() {
+                    edit_distance(source.topics.syntax, pattern, topic)
                 } else {
                     let start = &topic[..topic.floor_char_boundary(pattern.len())];
-                    edit_distance(source.syntax, pattern, start)
+                    edit_distance(source.topics.syntax, pattern, start)
                 }
             };
             // Another route may have taken a matching message from a shared queue.
@@ -135,7 +135,7 @@ impl MatchWatch {
 fn broker_advice(state: &GatewayState, config: &RouteConfig) -> Option<String> {
     let from = config.from.as_ref()?;
     let source = &config.source;
-    let mut filters = source.filters.iter().chain(&source.prefixes);
+    let mut filters = source.topics.filters.iter().chain(&source.topics.prefixes);
     let is_narrow = filters.any(|filter| patterns(config).contains(&filter.as_str()));
     if from.adapter.role != RoleKind::Broker || !is_narrow {
         return None;
@@ -147,7 +147,7 @@ fn broker_advice(state: &GatewayState, config: &RouteConfig) -> Option<String> {
         .find(|other| *other.name == *name)?;
     let command = broker
         .address
-        .and_then(|urls| subscribe_command(from, source.syntax, &urls));
+        .and_then(|urls| subscribe_command(from, source.topics.syntax, &urls));
     let advice = command.map_or_else(
         || "compare the filter with the publisher's topics".to_owned(),
         |command| format!("`{command}` shows all topics"),
@@ -186,9 +186,11 @@ fn selection(config: &RouteConfig, from: &AnyEnd) -> Vec<String> {
 /// Returns the filters or prefixes with which a route selects messages, or else its source's name.
 fn patterns(config: &RouteConfig) -> Vec<&str> {
     let source = &config.source;
-    let filters = source.filters.iter().chain(&source.prefixes);
+    let filters = source.topics.filters.iter().chain(&source.topics.prefixes);
     let mut patterns = Vec::from_iter(filters.map(String::as_str));
-    patterns.retain(|filter| !filter.is_empty() && Some(*filter) != source.syntax.wildcards()[1]);
+    patterns.retain(|filter| {
+        !filter.is_empty() && Some(*filter) != source.topics.syntax.wildcards()[1]
+    });
     if patterns.is_empty() {
         patterns.extend(config.source_names.first().map(String::as_str));
     }

@@ -106,8 +106,7 @@ impl RouteRules {
             ordering_key: config.ordering_key.clone(),
             series: config.series.clone(),
             query_values: config.query_values.clone(),
-            pins_arrival: config.sink.payload_encoder.is_some()
-                || config.to.adapter.protocol == "weida",
+            pins_arrival: config.sink.payload_encoder.is_some() || config.is_to_peer(),
             binding: (config.from.as_ref()).and_then(|from| Binding::of(from.adapter.protocol)),
             deletions: (!config.carries_dead_letters()).then_some(config.sink.deletions),
             writes_path: config.sink.own_path.is_some(),

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::access::acl::{AclRule, StoredPublish};
 use weida_engine::adapter::{
     AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange,
-    GatewaySettings, GraphNode, Instance, InstanceCaps, Origin, SinkCaps, SinkTexts, SourceCaps,
+    GatewaySettings, GraphNode, Instance, InstanceCaps, Origin, SinkCaps, SinkTexts, SourceCaps, SourceTopics,
     Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
@@ -84,7 +84,7 @@ impl Adapter for TestBroker {
             .queue
             .get_or_insert_with(|| cx.scope.route.to_owned());
         SourceCaps {
-            filters: vec![source.topic.clone()],
+            topics: SourceTopics::new(&WEIDA, vec![source.topic.clone()]),
             origin: Origin {
                 dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
                 ..Origin::DEFAULT

@@ -102,11 +102,11 @@ impl Adapter for Amqp091Broker {
         let mut caps = broker::source_caps(&cx.instance().name);
         caps.read_ahead = ReadAhead::Messages(source.prefetch.get());
         caps.place = exchange_place(source.exchange.as_deref().unwrap_or_default());
-        caps.filters = binding_keys(source.bindings());
+        caps.topics.filters = binding_keys(source.bindings());
         // Templates cannot capture from a key with `#` in the middle.
         let has_inner_wildcard = |key: &String| key.trim_end_matches('#').contains('#');
-        if caps.filters.iter().any(has_inner_wildcard) {
-            caps.filters.clear();
+        if caps.topics.filters.iter().any(has_inner_wildcard) {
+            caps.topics.filters.clear();
         }
         let declares_stream = |queue: &super::config::Queue| queue.kind == QueueKind::Stream;
         let is_stream = source.start.is_some()

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 pub use self::format::{PayloadEncoder, Preview, SinkPreview, TextTemplate};
 pub use self::origin::{Acks, Flow, HttpRequests, Origin, Senders};
 pub use self::sink::{Handover, Receiver, Replies, SinkCaps, SinkOrder, SinkTexts, Spread};
-pub use self::source::{ReadAhead, Rejections, SourceCaps, SourceTexts};
+pub use self::source::{ReadAhead, Rejections, SourceCaps, SourceTexts, SourceTopics};
 use crate::access::auth::PrincipalKind;
 use crate::config::Bind;
 
@@ -166,7 +166,7 @@ impl Subscriptions {
     /// Returns the configured filters of `source`, or a match-all filter if it has none.
     #[must_use]
     pub fn of(source: &SourceCaps) -> Self {
-        let mut filters = source.filters.clone();
+        let mut filters = source.topics.filters.clone();
         if filters.is_empty() {
             filters.push(String::new());
         }

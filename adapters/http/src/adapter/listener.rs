@@ -114,7 +114,7 @@ impl Adapter for HttpListener {
         check_kept_headers(source, cx, out);
         let mut methods = cx.instance().common.auth.iter();
         let mut caps = SourceCaps::new(&TOPICS);
-        caps.filters = source.topic.to_vec();
+        caps.topics.filters = source.topic.to_vec();
         caps.origin.can_retain_undeliverable = false;
         caps.origin.senders.has_user_names = methods.any(|method| *method != AuthMethod::Anonymous);
         caps.origin.senders.http = Some(HttpRequests {

@@ -186,7 +186,10 @@ fn wildcards_of_other_protocols_get_a_corrected_filter() {
 fn source_accepts_a_list_of_filters() {
     let from = "topic = ['plant/#', '+/alarm']";
     let (caps, diagnostics) = source::<MqttListener>(LISTENER, from);
-    assert_eq!((caps.filters.len(), codes(&diagnostics)), (2, vec![]));
+    assert_eq!(
+        (caps.topics.filters.len(), codes(&diagnostics)),
+        (2, vec![])
+    );
     let (_, diagnostics) = source::<MqttBroker>(BROKER, &format!("{from}\nshared = 'g'"));
     assert_eq!(
         codes(&diagnostics),

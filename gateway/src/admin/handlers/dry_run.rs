@@ -182,10 +182,14 @@ impl TestResult {
 
 /// Describes the topics that a source subscribes to.
 fn subscriptions(source: &SourceCaps) -> String {
-    if source.filters.is_empty() {
-        return format!("messages that start with one of {:?}", source.prefixes);
+    if source.topics.filters.is_empty() {
+        return format!(
+            "messages that start with one of {:?}",
+            source.topics.prefixes
+        );
     }
     let filters: Vec<_> = source
+        .topics
         .filters
         .iter()
         .map(|filter| format!("{filter:?}"))

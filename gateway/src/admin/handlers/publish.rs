@@ -109,7 +109,7 @@ impl PublishRequest {
         let (topic, query) = config.split_query(&self.topic);
         if !config.subscribes_to(topic) {
             let source = &config.source;
-            let filters = source.filters.iter().chain(&source.prefixes);
+            let filters = source.topics.filters.iter().chain(&source.topics.prefixes);
             return Err(Problem::malformed(format!(
                 "the route does not read the topic {topic:?}; it reads {:?}",
                 filters.collect::<Vec<_>>()

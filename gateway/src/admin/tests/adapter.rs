@@ -72,11 +72,10 @@ impl<R: Role> Adapter for FakeAdapter<R> {
         _: &EndContext<'_, Self>,
         _: &mut Diagnostics,
     ) -> SourceCaps {
-        SourceCaps {
-            filters: source.topics.clone(),
-            prefixes: source.prefixes.clone(),
-            ..SourceCaps::new(&SLASHES)
-        }
+        let mut caps = SourceCaps::new(&SLASHES);
+        caps.topics.filters.clone_from(&source.topics);
+        caps.topics.prefixes.clone_from(&source.prefixes);
+        caps
     }
 
     fn sink_caps(_: &mut Empty, _: &EndContext<'_, Self>, _: &mut Diagnostics) -> SinkCaps {

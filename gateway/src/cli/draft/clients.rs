@@ -24,7 +24,7 @@ impl<'a> TestCommands<'a> {
         spec: &RouteSpec,
         folder: &Path,
     ) -> Self {
-        let source = spec.source.syntax;
+        let source = spec.source.topics.syntax;
         let sink = spec.sink.syntax;
         let filter = route.from.selection.get(Field::Topic);
         let topic = example_topic(source, filter.unwrap_or_default());

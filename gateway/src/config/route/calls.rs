@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use weida_engine::adapter::{
     AnyEnd, DeadLetterOverflow, EndScope, Exchange, Handover, Replies, RouteSpec, SinkCaps,
+    SourceCaps,
 };
 use weida_engine::config::{Diagnostics, Section};
 use weida_engine::engine::{End, Unroutable};
-use weida_engine::{AckOn, DeliveryClass, Level, Route, report};
+use weida_engine::{AckOn, DeliveryClass, Level, Route, WEIDA, report};
 
 use super::guarantee::RouteDraft;
 use super::read::{RouteReader, takes_requests};
@@ -67,7 +68,10 @@ impl RouteReader<'_> {
         options.reply.to.as_ref()?;
         let section = origin.section.section("reply");
         let (name, id) = self.name_carrier(origin, REPLY_SUFFIX, "replies", &section, out)?;
-        let mut source = origin.source.same_topics();
+        let mut source = SourceCaps {
+            topics: origin.source.topics.clone(),
+            ..SourceCaps::new(&WEIDA)
+        };
         source.origin.can_retain_undeliverable = false;
         source.origin.dead_letter_overflow = DeadLetterOverflow::Block;
         let mut to = ends::read(self.scope, &section, "to", End::Sink, out)?;

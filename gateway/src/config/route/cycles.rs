@@ -109,8 +109,9 @@ fn republishes_unchanged(entry: &RouteConfig, route: &RouteConfig) -> bool {
     };
     // A Kafka source has topics, but no filters.
     let mut filters = from.section.texts("topic");
-    filters.extend(source.filters.iter().map(String::as_str));
-    let is_kept = |filter| replace_wildcards(filter, [source.syntax; 2]) == template.as_str();
+    filters.extend(source.topics.filters.iter().map(String::as_str));
+    let is_kept =
+        |filter| replace_wildcards(filter, [source.topics.syntax; 2]) == template.as_str();
     matches!(sink.node, GraphNode::Broker(_))
         && sink.node == source.node
         && !sink.rejects_cycles
@@ -158,8 +159,8 @@ impl<'a> Hop<'a> {
             .or_else(|| route.replies_of());
         let origin = origin_id.and_then(|of| routes.iter().find(|other| other.route.id == *of));
         let origin = origin.unwrap_or(route);
-        let parse = |filter: &String| parse_filter(filter, origin.source.syntax);
-        let mut reads: Vec<_> = origin.source.filters.iter().map(parse).collect();
+        let parse = |filter: &String| parse_filter(filter, origin.source.topics.syntax);
+        let mut reads: Vec<_> = origin.source.topics.filters.iter().map(parse).collect();
         if reads.is_empty() {
             reads.push(vec![Level::Rest]);
         }
@@ -201,7 +202,7 @@ impl<'a> Hop<'a> {
         let is_fixed = self.route.route.topic.is_static() || sink.spread == Spread::Fixed;
         let topic_selects_queue = sink.place.exchange() == Some("");
         let is_written = |filter: &String| {
-            let read = parse_filter(filter, source.syntax);
+            let read = parse_filter(filter, source.topics.syntax);
             self.writes.iter().any(|written| intersect(written, &read))
         };
         // If each message's topic selects the queue, a topic that happens to equal a queue name is

@@ -53,7 +53,7 @@ fn origin(route: &RouteDraft) -> Option<Value> {
     let mut table = route.from.as_ref()?.section.to_json();
     let source = &route.source;
     let is_filter = |value: &Value| {
-        let mut filters = source.filters.iter().chain(&source.prefixes);
+        let mut filters = source.topics.filters.iter().chain(&source.topics.prefixes);
         filters.any(|filter| value == filter)
     };
     let is_bound = table.get("exchange").is_some();

@@ -30,7 +30,7 @@ impl Templates {
             ..
         } = draft;
         if options.topic_mapping != TopicMapping::default()
-            && (source.syntax.separator() == '/') == (sink.syntax.separator() == '/')
+            && (source.topics.syntax.separator() == '/') == (sink.syntax.separator() == '/')
         {
             report!(out, error "E031" at section.key("topic_mapping"),
                 "`topic_mapping` applies only if exactly one end separates topic levels with `/`";
@@ -199,14 +199,14 @@ fn parse_template(
     out: &mut Diagnostics,
 ) -> Option<Template> {
     let find_filter_mismatch = |template: &Template| {
-        let check = |filter: &String| template.check_source(source.syntax, filter).err();
-        if source.filters.is_empty() {
+        let check = |filter: &String| template.check_source(source.topics.syntax, filter).err();
+        if source.topics.filters.is_empty() {
             check(&String::new())
         } else {
-            source.filters.iter().find_map(check)
+            source.topics.filters.iter().find_map(check)
         }
     };
-    let without_wildcards = wildcard_corrections(text, [syntax, source.syntax]);
+    let without_wildcards = wildcard_corrections(text, [syntax, source.topics.syntax]);
     let fits = |text: &&String| {
         Template::parse(text, syntax).is_ok_and(|parsed| find_filter_mismatch(&parsed).is_none())
     };

@@ -151,7 +151,7 @@ fn example_with_every_pattern_loads_without_diagnostics() {
             .find(|route| route.route.id.as_str() == name)
             .unwrap()
     };
-    assert_eq!(route("ticks-in").source.prefixes, ["ticks."]);
+    assert_eq!(route("ticks-in").source.topics.prefixes, ["ticks."]);
     // A job waits for a worker indefinitely.
     assert_eq!(route("work-out").route.timeout, None);
     assert_eq!(route("zmq-serve").route.ack_on, AckOn::Reply);

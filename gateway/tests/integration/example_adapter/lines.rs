@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::time::Instant;
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Flow, GatewaySettings, GraphNode, Instance,
-    InstanceCaps, Origin, SinkCaps, SourceCaps, Task,
+    InstanceCaps, Origin, SinkCaps, SourceCaps, SourceTopics, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty, Time};
 use weida_engine::{
@@ -89,7 +89,7 @@ impl Adapter for Lines {
             );
         }
         SourceCaps {
-            filters: vec![source.queue.clone()],
+            topics: SourceTopics::new(&SYNTAX, vec![source.queue.clone()]),
             origin: Origin {
                 flow: Flow::Queue,
                 ..Origin::DEFAULT

@@ -89,7 +89,7 @@ impl Adapter for Amqp10Broker {
         let wildcard = Wildcard::of(address).and_then(Wildcard::filter);
         let is_durable = may_be_topic(source, address) && !is_exchange(address);
         let mut caps = broker::source_caps(&cx.instance().name);
-        caps.filters = Vec::from_iter(wildcard.map(str::to_owned));
+        caps.topics.filters = Vec::from_iter(wildcard.map(str::to_owned));
         caps.place = place(address);
         caps.origin.ordering_unit = crate::amqp10::routes::ORDERING_UNIT;
         caps.texts.subscription_note = is_durable.then_some(SUBSCRIPTION_NOTE);

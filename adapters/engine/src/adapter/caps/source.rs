@@ -9,14 +9,8 @@ use crate::{LossDescription, TopicSyntax};
 pub struct SourceCaps {
     /// The facts that travel with the messages.
     pub origin: Origin,
-    /// The syntax of the source's topics.
-    pub syntax: &'static TopicSyntax,
-    /// The source's topic filters. Templates can refer to the text that their wildcards match.
-    /// Empty if the source has no filters.
-    pub filters: Vec<String>,
-    /// The topic prefixes that the source subscribes to, for a protocol without wildcards. Empty
-    /// means all topics.
-    pub prefixes: Vec<String>,
+    /// The topics that the source reads.
+    pub topics: SourceTopics,
     /// What happens to a message that the route rejects.
     pub rejections: Rejections,
     /// How the source bounds what it reads ahead of the route.
@@ -35,6 +29,19 @@ pub struct SourceCaps {
     pub readers_compete: bool,
     /// The texts for display.
     pub texts: SourceTexts,
+}
+
+/// The topics that a source reads. The replies to its messages have them too.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SourceTopics {
+    /// The syntax of the source's topics.
+    pub syntax: &'static TopicSyntax,
+    /// The source's topic filters. Templates can refer to the text that their wildcards match.
+    /// Empty if the source has no filters.
+    pub filters: Vec<String>,
+    /// The topic prefixes that the source subscribes to, for a protocol without wildcards. Empty
+    /// means all topics.
+    pub prefixes: Vec<String>,
 }
 
 /// The texts that describe a source to operators.
@@ -63,9 +70,7 @@ impl SourceCaps {
     pub const fn new(syntax: &'static TopicSyntax) -> Self {
         Self {
             origin: Origin::DEFAULT,
-            syntax,
-            filters: Vec::new(),
-            prefixes: Vec::new(),
+            topics: SourceTopics::new(syntax, Vec::new()),
             rejections: Rejections::Reported,
             read_ahead: ReadAhead::Bytes,
             reply_prefixes: Vec::new(),
@@ -84,13 +89,16 @@ impl SourceCaps {
             },
         }
     }
+}
 
-    /// Returns the defaults for another source, whose messages have the topics of this one.
+impl SourceTopics {
+    /// Returns the topics that match one of `filters`, or all topics if there is none.
     #[must_use]
-    pub fn same_topics(&self) -> Self {
+    pub const fn new(syntax: &'static TopicSyntax, filters: Vec<String>) -> Self {
         Self {
-            filters: self.filters.clone(),
-            ..Self::new(self.syntax)
+            syntax,
+            filters,
+            prefixes: Vec::new(),
         }
     }
 }

@@ -92,8 +92,8 @@ pub(super) fn source_caps<R: SocketRole>(
     caps.origin.unbounded_peer_latency = true;
     caps.texts.initial_status = Some(NOT_OPEN);
     caps.texts.losses = losses;
+    caps.topics.prefixes = source.topic.to_vec();
     SourceCaps {
-        prefixes: source.topic.to_vec(),
         rejections: if pattern.has_topics() {
             Rejections::Lost
         } else if cx.scope.is_request {
@@ -116,14 +116,15 @@ pub(super) fn sink_caps<R: SocketRole>(
     let is_publisher = options.pattern.has_topics();
     sink.layout = check_common_keys(sink.frames.as_deref(), false, cx, out);
     let source = cx.scope.source;
-    let is_from_sub =
-        source.is_some_and(|caps| !caps.origin.flow.is_queue() && SYNTAXES.contains(caps.syntax));
+    let is_from_sub = source
+        .is_some_and(|caps| !caps.origin.flow.is_queue() && SYNTAXES.contains(caps.topics.syntax));
     let writes_topic = sink.layout == FrameLayout::Auto && (is_publisher || is_from_sub);
     if !writes_topic && !sink.layout.has_topic() {
         section.reject(&["topic"], "a socket whose `frames` lack the topic", out);
     }
     let mut losses = vec![no_acks_loss()];
-    let is_from_weida = source.is_some_and(|caps| caps.address.is_some() && *caps.syntax == WEIDA);
+    let is_from_weida =
+        source.is_some_and(|caps| caps.address.is_some() && *caps.topics.syntax == WEIDA);
     let is_transparent = options.pattern.is_duplex() && sink.layout.is_transparent();
     if cx.scope.is_request && is_from_weida && is_transparent {
         losses.push(LossDescription::new("replies-only", REPLIES_ONLY));

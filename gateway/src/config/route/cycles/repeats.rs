@@ -51,7 +51,7 @@ fn have_one_source(one: &RouteConfig, other: &RouteConfig) -> bool {
     let other = &other.source;
     source.node.is_same_node(&other.node)
         && source.place == other.place
-        && source.prefixes == other.prefixes
+        && source.topics.prefixes == other.topics.prefixes
         && !(source.readers_compete && other.readers_compete)
         && from.section.texts("methods") == other_from.section.texts("methods")
 }
