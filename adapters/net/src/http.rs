@@ -15,7 +15,7 @@ use std::convert::Infallible;
 use std::error::Error;
 use std::future::pending;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -36,8 +36,8 @@ use parking_lot::Mutex;
 use smart_default::SmartDefault;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tower::ServiceBuilder;
 use tower::util::BoxCloneSyncService;
-use tower::{Service as _, ServiceBuilder};
 use tracing::debug;
 use weida_engine::adapter::ComponentError;
 use weida_engine::metrics::Counter;
@@ -232,46 +232,28 @@ impl HttpClient {
         mut request: Request<RequestBody>,
     ) -> Result<Response<ResponseBody>, HttpError> {
         let pool = Arc::clone(&self.pool);
-        let limit = self.options.response_timeout;
         let bytes = usize::try_from(request.body().size_hint().lower()).unwrap_or(usize::MAX);
         let permit = self.uploads.acquire(bytes).await;
         let started_at = Instant::now();
         let counted = pool.demand.count_request();
-        let mut connection = capture_connection(&mut request);
-        let response = ServiceBuilder::new()
-            .map_request(|request| self.add_origin_and_agent(request))
-            .service(&pool.client)
-            .call(request);
-        let response = pin!(demand::in_request(response));
-        // This is dropped before `response`, whose end makes hyper shut the socket down.
-        let mut unanswered = GiveUpOnDrop(Some(connection.clone()), self.options.http2);
-        // The time starts with the connection, so that a slow dial counts as "not sent".
-        let timeout = async {
-            drop(connection.wait_for_connection_metadata().await);
-            let mut overdue = pin!(response_overdue(&connection, limit));
-            tokio::select! {
-                () = release_when_sent(permit, &connection, started_at) => overdue.await,
-                () = &mut overdue => {}
-                never = self.report_upload(&connection, bytes) => match never {},
-            }
+        let connection = capture_connection(&mut request);
+        let response = pool.client.request(self.add_origin_and_agent(request));
+        let mut open = OpenRequest {
+            response: pin!(demand::in_request(response)),
+            connection: &connection,
+            shares_connection: self.options.http2,
+            is_answered: false,
         };
         let result = tokio::select! {
             biased;
-            result = response => result.map_err(|error| classify(&error)),
-            () = timeout => Err(HttpError::TimedOut(limit)),
+            result = &mut open.response => result.map_err(|error| classify(&error)),
+            error = self.time_out(connection.clone(), permit, bytes, started_at) => Err(error),
         };
-        let mut response = result.inspect_err(|error| match error {
-            // A server that refuses one more connection still serves the open ones.
-            HttpError::Connect(cause) if cause.kind != DisconnectKind::Tls => {}
-            _ => {
-                retire(&connection);
-                self.reset();
-            }
-        })?;
-        unanswered.0 = None;
+        let mut response = result.inspect_err(|error| self.record_failure(&connection, error))?;
+        open.is_answered = true;
         self.uploads.on_response(bytes, started_at.elapsed());
         if let Some(usage) = response.extensions_mut().remove::<Arc<Usage>>() {
-            self.record_use(connection, &usage);
+            self.record_use(connection.clone(), &usage);
         }
         // The request lasts, and keeps its connection open, until the body is dropped.
         let hold_connection = move |error| {
@@ -279,6 +261,37 @@ impl HttpClient {
             error
         };
         Ok(response.map(|body| body.map_err(hold_connection).boxed()))
+    }
+
+    /// Completes when the response to a request of `bytes` is overdue. Releases `permit` as soon as the
+    /// request has left.
+    async fn time_out(
+        &self,
+        mut connection: CaptureConnection,
+        permit: Option<UploadPermit<'_>>,
+        bytes: usize,
+        started_at: Instant,
+    ) -> HttpError {
+        // The time starts with the connection, so that a slow dial counts as "not sent".
+        drop(connection.wait_for_connection_metadata().await);
+        let limit = self.options.response_timeout;
+        let mut overdue = pin!(response_overdue(&connection, limit));
+        tokio::select! {
+            () = release_when_sent(permit, &connection, started_at) => overdue.await,
+            () = &mut overdue => {}
+            never = self.report_upload(&connection, bytes) => match never {},
+        }
+        HttpError::TimedOut(limit)
+    }
+
+    /// Stops using the connections that the cause of `error` may affect.
+    fn record_failure(&self, connection: &CaptureConnection, error: &HttpError) {
+        // A server that refuses one more connection still serves the open ones.
+        if matches!(error, HttpError::Connect(cause) if cause.kind != DisconnectKind::Tls) {
+            return;
+        }
+        retire(connection);
+        self.reset();
     }
 
     /// Reports to the route that a body of `bytes` is leaving over `connection`.
@@ -422,14 +435,27 @@ fn progress(connection: &CaptureConnection) -> Option<Progress> {
     extras.get::<Arc<Usage>>()?.progress.clone()
 }
 
-/// Gives up the connection of a request that ends without a response, because the caller may send
-/// it again and continue with newer ones. The flag is whether other requests share the connection.
-struct GiveUpOnDrop(Option<CaptureConnection>, bool);
+/// A request that waits for its response.
+///
+/// Dropping it unanswered gives up its connection, because the caller may send the request again and
+/// continue with newer ones.
+struct OpenRequest<'a, F> {
+    /// When this future ends, hyper shuts the socket down in order. It is only borrowed, so the
+    /// compiler ensures that the connection is given up before that.
+    response: Pin<&'a mut F>,
+    connection: &'a CaptureConnection,
+    /// Whether other requests use the connection at the same time.
+    shares_connection: bool,
+    is_answered: bool,
+}
 
-impl Drop for GiveUpOnDrop {
+impl<F> Drop for OpenRequest<'_, F> {
     fn drop(&mut self) {
-        match self.0.as_ref().and_then(progress) {
-            Some(progress) if self.1 => progress.give_up(),
+        if self.is_answered {
+            return;
+        }
+        match progress(self.connection) {
+            Some(progress) if self.shares_connection => progress.give_up(),
             // hyper would write the rest of the request before it drops the socket.
             Some(progress) => progress.abort(),
             None => {}
