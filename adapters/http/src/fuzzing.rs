@@ -6,7 +6,7 @@ use std::time::UNIX_EPOCH;
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use weida_engine::{Captures, Headers, Template};
-use weida_net::http::URLS;
+use weida_net::http::{Redirect, URLS};
 
 use crate::client::response;
 use crate::client::secrets::RequestSecrets;
@@ -49,14 +49,17 @@ pub fn http_request(data: &[u8]) {
 }
 
 /// Reads `data` as a status code followed by fields. Checks that a pause is bounded, that a
-/// redirect stays at its origin, and that the description is one short line.
+/// redirect has a plain path, and that the description is one short line.
 pub fn http_response(data: &[u8]) {
     let (status, fields) = head(data);
     let status = StatusCode::from_bytes(status).unwrap_or(StatusCode::TEMPORARY_REDIRECT);
     let pause = response::pause(status, &fields, UNIX_EPOCH);
     assert!(pause.unwrap_or_default() <= response::MAX_PAUSE);
     let origin = URLS.parse("http://a").expect("a valid URL");
-    if let Some(target) = response::redirect(status, &fields, &origin) {
+    let (mut parts, ()) = http::Response::new(()).into_parts();
+    parts.status = status;
+    parts.headers = fields.clone();
+    if let Some(Redirect { target, .. }) = Redirect::read(&parts, &origin, &Uri::default()) {
         assert!(
             target.authority().is_none() && target.path().starts_with('/'),
             "{target}"

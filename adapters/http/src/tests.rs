@@ -5,6 +5,7 @@ mod destination;
 mod fuzzing;
 mod influx;
 mod listener;
+mod redirects;
 mod server;
 
 use std::sync::Arc;

@@ -4,17 +4,19 @@
 //! HttpClient -> tower layers -> hyper-util's pool -> connector (TCP, proxy, TLS, Unix socket)
 //! ```
 //!
-//! The client follows no redirects. Only [`HttpClient::send_repeatable`] can send a request twice.
+//! The client follows no redirects itself; see [`Redirect`]. Only [`HttpClient::send_repeatable`] can send a request twice.
 
 mod body;
 mod connector;
 mod demand;
+mod redirect;
 mod upload;
 
 use std::convert::Infallible;
 use std::error::Error;
 use std::future::pending;
 use std::io;
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -47,9 +49,13 @@ pub use self::body::{BodyError, RequestBody, ResponseBody, full_body, read_body}
 use self::connector::HttpConnector;
 pub use self::connector::{HttpEndpoint, HttpProxy, HttpTls};
 use self::demand::{CountedStream, Demand};
+use self::redirect::FromPrivateAddress;
+pub use self::redirect::Redirect;
 use self::upload::{UploadPermit, UploadQueue};
 use crate::socket::MAX_UNSENT;
-use crate::{BrokerUrl, Disconnect, DisconnectKind, Progress, UrlError, UrlSyntax, split_url};
+use crate::{
+    BrokerUrl, Disconnect, DisconnectKind, Progress, Socket, UrlError, UrlSyntax, split_url,
+};
 
 /// The syntax of a server's origin: an `http://` or `https://` URL without a path.
 pub const URLS: UrlSyntax = UrlSyntax {
@@ -90,6 +96,9 @@ pub struct HttpOptions {
     pub tls: HttpTls,
     /// The forward proxy for a URL.
     pub proxy: HttpProxy,
+    /// Whether to connect only to public addresses. The client then resolves the host name itself, also
+    /// if it uses a proxy.
+    pub is_public_only: bool,
     /// Whether to use HTTP/2 without negotiation, as gRPC does, instead of HTTP/1.1.
     pub http2: bool,
     /// Whether to write `Content-Type` instead of `content-type`, which some servers require.
@@ -186,6 +195,12 @@ impl HttpClient {
         self.pool.connector.connect().await.map(drop)
     }
 
+    /// Returns whether the client connects through a proxy.
+    #[must_use]
+    pub fn has_proxy(&self) -> bool {
+        self.pool.connector.has_proxy()
+    }
+
     /// Returns whether a proxy receives the requests, so that a response may be the proxy's own.
     #[must_use]
     pub fn is_forwarded(&self) -> bool {
@@ -254,6 +269,9 @@ impl HttpClient {
         self.uploads.on_response(bytes, started_at.elapsed());
         if let Some(usage) = response.extensions_mut().remove::<Arc<Usage>>() {
             self.record_use(connection.clone(), &usage);
+            if response.status().is_redirection() && self.pool.connector.is_private(usage.peer) {
+                response.extensions_mut().insert(FromPrivateAddress);
+            }
         }
         // The request lasts, and keeps its connection open, until the body is dropped.
         let hold_connection = move |error| {
@@ -424,6 +442,8 @@ struct Usage {
     resets: u64,
     is_open: Weak<()>,
     progress: Option<Progress>,
+    /// The address of the server, or of the proxy.
+    peer: Option<IpAddr>,
 }
 
 fn progress(connection: &CaptureConnection) -> Option<Progress> {
@@ -501,7 +521,8 @@ impl Connection for CountedStream {
             has_served: AtomicBool::new(false),
             resets: self.resets,
             is_open: Arc::downgrade(&self.is_open),
-            progress: self.stream.progress(),
+            progress: self.stream.socket().map(|socket| socket.progress().clone()),
+            peer: self.stream.socket().and_then(Socket::peer_ip),
         }))
     }
 }

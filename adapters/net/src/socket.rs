@@ -3,6 +3,7 @@
 mod user_timeout;
 
 use std::io::{self, IoSlice};
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -138,6 +139,10 @@ impl Socket {
 
     pub(crate) const fn progress(&self) -> &Progress {
         &self.progress
+    }
+
+    pub(crate) fn peer_ip(&self) -> Option<IpAddr> {
+        Some(self.stream.peer_addr().ok()?.ip())
     }
 
     /// Makes a flush after a large write wait until the bytes have left.

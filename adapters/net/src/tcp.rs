@@ -1,6 +1,7 @@
 //! Opens and configures TCP sockets.
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
@@ -37,6 +38,10 @@ pub fn set_host(host: &str, port: u16) {
 ///
 /// Returns [`DisconnectKind::Unreachable`] with the error of the last attempt.
 pub async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, Disconnect> {
+    connect_first(resolve(host, port).await?).await
+}
+
+pub(crate) async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, Disconnect> {
     #[cfg(feature = "test-util")]
     let (host, port) = HOSTS
         .load()
@@ -44,10 +49,12 @@ pub async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, Disconnect>
         .map_or((host, port), |port| ("127.0.0.1", *port));
     // Resolver errors have no `ErrorKind` of their own.
     let not_found = |error| unreachable(&io::Error::new(io::ErrorKind::NotFound, error));
-    let mut addresses = lookup_host((host, port))
-        .await
-        .map_err(not_found)?
-        .peekable();
+    let addresses = lookup_host((host, port)).await.map_err(not_found)?;
+    Ok(addresses.collect())
+}
+
+pub(crate) async fn connect_first(addresses: Vec<SocketAddr>) -> Result<TcpStream, Disconnect> {
+    let mut addresses = addresses.into_iter().peekable();
     let mut attempts = FuturesUnordered::new();
     let mut last_error = io::Error::from(io::ErrorKind::NotFound);
     loop {

@@ -7,10 +7,12 @@ use weida_engine::Reason;
 use weida_engine::adapter::status::NOT_CONNECTED;
 use weida_engine::adapter::{ComponentError, ProbeResult, RouteEndSpec};
 use weida_engine::config::BrokerConfig;
+use weida_net::http::Redirect;
 use weida_net::{CHECK_PROXY, Disconnect, DisconnectKind};
 
 use crate::client::connection::Client;
-use crate::client::response::{describe, redirect, remedy};
+use crate::client::redirect;
+use crate::client::response::{describe, remedy};
 use crate::config::broker::{BatchFormat, BrokerOptions, Server, SinkConfig};
 use crate::routes::sink::request::RequestEncoder;
 
@@ -135,8 +137,16 @@ async fn write_nothing(
 ) -> Result<String, ComponentError> {
     let send = |target| client.send_empty(encoder.method.clone(), target);
     let mut response = send(target.clone()).await?;
-    if let Some(target) = redirect(response.head.status, &response.head.headers, &client.url) {
-        response = send(target).await?;
+    if let Some(redirect) = Redirect::read(&response.head, &client.url, target)
+        && redirect::check(
+            &encoder.method,
+            response.head.status,
+            &client.url,
+            &redirect.origin,
+        )
+        .is_ok()
+    {
+        response = send(redirect.target).await?;
     }
     let status = response.head.status;
     let path = &encoder.shown_path;

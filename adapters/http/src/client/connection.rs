@@ -10,6 +10,7 @@ use http::{HeaderValue, Method, Request, StatusCode, Uri};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use weida_engine::Completer;
+use weida_engine::config::ClientTlsConfig;
 use weida_engine::metrics::{Counter, MetricsScope};
 use weida_net::http::{
     BodyError, HttpClient, HttpEndpoint, HttpError, HttpOptions, HttpTls, full_body, read_body,
@@ -77,6 +78,17 @@ pub(crate) struct Response {
     pub(crate) body_result: Option<Result<(), BodyError>>,
     /// The secrets of the request, unless it was successful and is not quoted.
     pub(crate) secrets: RequestSecrets,
+    /// Where redirects have led, or why this one was not followed. It may contain secrets.
+    pub(crate) redirect_note: Option<String>,
+}
+
+/// What a client may reveal, and where it may connect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Trust {
+    /// Whether the server gets the configured headers, the login and the client certificate.
+    pub(super) gets_credentials: bool,
+    /// Whether the server must have a public address.
+    pub(super) is_public_only: bool,
 }
 
 /// Sends requests to one server. The caller limits how many it sends at once.
@@ -84,6 +96,7 @@ pub(crate) struct Client {
     pub(crate) server: Arc<Server>,
     pub(crate) url: BrokerUrl,
     pub(crate) http: HttpClient,
+    pub(super) trust: Trust,
     /// How many requests in a row found the server unavailable, and its last answer.
     unavailable: Mutex<Option<(u32, String)>>,
     metrics: Arc<ClientMetrics>,
@@ -96,9 +109,38 @@ impl Client {
         metrics: Arc<ClientMetrics>,
         route: Option<Completer>,
     ) -> Self {
+        let trust = Trust {
+            gets_credentials: true,
+            is_public_only: false,
+        };
+        Self::with_trust(server, url, trust, metrics, route)
+    }
+
+    /// Creates a client for the target of a redirect.
+    pub(super) fn redirected(&self, url: &BrokerUrl, trust: Trust) -> Self {
+        let server = Arc::clone(&self.server);
+        Self::with_trust(server, url, trust, Arc::clone(&self.metrics), None)
+    }
+
+    fn with_trust(
+        server: Arc<Server>,
+        url: &BrokerUrl,
+        trust: Trust,
+        metrics: Arc<ClientMetrics>,
+        route: Option<Completer>,
+    ) -> Self {
+        let mut tls = server.tls.clone().unwrap_or_default();
+        if !trust.gets_credentials {
+            // The other keys identify the gateway, or describe the configured server.
+            tls = ClientTlsConfig {
+                ca_file: tls.ca_file,
+                ..ClientTlsConfig::default()
+            };
+        }
         let options = HttpOptions {
-            tls: HttpTls::Broker(server.tls.clone().unwrap_or_default()),
+            tls: HttpTls::Broker(tls),
             proxy: server.proxy.clone(),
+            is_public_only: trust.is_public_only,
             http2: false,
             title_case_headers: true,
             connect_timeout: server.connect_timeout,
@@ -109,6 +151,7 @@ impl Client {
         Self {
             http: HttpClient::new(HttpEndpoint::Url(url.clone()), options),
             url: url.clone(),
+            trust,
             unavailable: Mutex::default(),
             server,
             metrics,
@@ -126,6 +169,11 @@ impl Client {
         path: RoutePath<'_>,
         limit: BodyLimit,
     ) -> Result<Response, HttpError> {
+        if !self.trust.gets_credentials {
+            // The message's headers go too, because they name its sender and include `headers.set`.
+            request.headers_mut().clear();
+            return Box::pin(self.send_once(request, None, path, limit)).await;
+        }
         if self.server.compression == Compression::Gzip
             && !request.body().is_empty()
             && !request.headers().contains_key(CONTENT_ENCODING)
@@ -210,6 +258,7 @@ impl Client {
             body,
             body_result,
             secrets,
+            redirect_note: None,
         })
     }
 

@@ -4,11 +4,10 @@ use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
 use http::header::{DATE, LOCATION, RETRY_AFTER};
-use http::{HeaderMap, StatusCode, Uri};
+use http::{HeaderMap, StatusCode};
 use serde_json::Value;
 use weida_engine::{DropCause, Outcome, Refusal, Untrusted, remedy};
-use weida_net::http::URLS;
-use weida_net::{BrokerUrl, CHECK_PROXY, split_url};
+use weida_net::{BrokerUrl, CHECK_PROXY};
 
 use super::secrets::RequestSecrets;
 
@@ -106,27 +105,6 @@ pub(crate) fn pause(status: StatusCode, fields: &HeaderMap, now: SystemTime) -> 
     requested.or(default).map(|pause| pause.min(MAX_PAUSE))
 }
 
-/// Returns the target of a redirect that is safe to follow.
-///
-/// Only 307 and 308 keep the method and the body. Another origin must not receive the credentials.
-pub(crate) fn redirect(status: StatusCode, fields: &HeaderMap, origin: &BrokerUrl) -> Option<Uri> {
-    if !matches!(status.as_u16(), 307 | 308) {
-        return None;
-    }
-    let location = fields.get(LOCATION)?.to_str().ok()?;
-    let target = if location.starts_with('/') {
-        location
-    } else {
-        let (other, target) = split_url(location);
-        (URLS.parse(other).ok()? == *origin).then_some(target)?
-    };
-    let is_absolute_path = target.starts_with('/') && !target.starts_with("//");
-    if !is_absolute_path {
-        return None;
-    }
-    target.try_into().ok()
-}
-
 /// Describes an unsuccessful response with its status and the server's explanation.
 pub(crate) fn describe(
     status: StatusCode,
@@ -143,7 +121,7 @@ pub(crate) fn describe(
             let without_query = location.split('?').next().unwrap_or_default();
             let location = secrets.redact(without_query);
             let location = Untrusted(&location);
-            write!(text, " to {location:?}; correct `url` or `path`")
+            write!(text, " to {location:?}")
         }
         // An HTML page only repeats the status.
         _ if body.is_empty() || body.starts_with('<') => Ok(()),
@@ -193,6 +171,8 @@ fn collect_messages<'a>(json: &'a Value, messages: &mut Vec<&'a str>) {
 
 #[cfg(test)]
 mod tests {
+    use weida_net::http::URLS;
+
     use super::*;
 
     /// After an uncertain failure, a route also tries the later messages of a topic.

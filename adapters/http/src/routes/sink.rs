@@ -24,6 +24,7 @@ use self::outbox::{NextRequest, Outbox};
 use self::request::RequestEncoder;
 use self::sender::{Sender, SentBatch};
 use crate::client::connection::{Client, ClientMetrics};
+use crate::client::redirect::Redirects;
 use crate::config::broker::{Server, SinkConfig};
 
 /// After this many timeouts and 502, 503 or 504 responses in a row, a route tries the next address.
@@ -144,6 +145,7 @@ impl RouteSink {
         let max_requests = client.server.max_connections;
         let sender = Sender {
             client,
+            redirects: Redirects::default(),
             encoder: Arc::clone(&self.encoder),
             completer: self.handle.completer(),
             in_flight: link.status.broker().in_flight().clone(),

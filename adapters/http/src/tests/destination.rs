@@ -227,28 +227,6 @@ fn retry_after_may_be_a_date_on_the_servers_clock() {
 }
 
 #[tokio::test]
-async fn only_redirects_that_keep_the_method_and_origin_are_followed() {
-    let mut hook = Webhook::start("path = '/old'").await;
-    hook.send("t", &["1"]).await;
-    let own = format!("307\r\nlocation: http://{}/newer", hook.address);
-    let mut script = vec![
-        ("/old", "308\r\nlocation: /new"),
-        ("/new", &own),
-        ("/newer", "307\r\nlocation: http://127.0.0.1:1/x"),
-        ("/old", "307\r\nlocation: //127.0.0.1:1/x"),
-        ("/old", "302\r\nlocation: /login"),
-        ("/old", "307\r\nlocation: /loop"),
-    ];
-    script.extend([("/loop", "307\r\nlocation: /loop"); 5]);
-    script.push(("/old", "200"));
-    for (path, response) in script {
-        let request = hook.expect("1").await;
-        assert_eq!(request.line, format!("POST {path} HTTP/1.1"));
-        request.respond(response);
-    }
-}
-
-#[tokio::test]
 async fn slow_topic_does_not_hold_up_others() {
     let mut hook = Webhook::start("").await;
     hook.send("slow", &["1"; 1000]).await;

@@ -1,6 +1,7 @@
 //! Opens the byte streams that the HTTP client uses.
 
 use std::fmt::Debug;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +11,7 @@ use hyper::header::HeaderValue;
 use rustls_pki_types::ServerName;
 use smart_default::SmartDefault;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsConnector;
@@ -19,31 +20,31 @@ use weida_engine::adapter::ComponentError;
 use weida_engine::config::{BrokerConfig, ClientTlsConfig, files};
 
 use super::HttpOptions;
-use crate::{
-    BrokerUrl, Disconnect, DisconnectKind, Progress, Proxy, Socket, connect_tcp, tls, with_timeout,
-};
+use super::redirect::{is_public, resolve_public};
+use crate::tcp::connect_first;
+use crate::{BrokerUrl, Disconnect, DisconnectKind, Proxy, Socket, connect_tcp, tls, with_timeout};
 
 /// A byte stream to an HTTP server.
 pub(super) trait HttpStream: AsyncRead + AsyncWrite + Send + Unpin + Debug {
-    /// Returns `None` for a local socket, which is never slow.
-    fn progress(&self) -> Option<Progress>;
+    /// Returns the TCP socket, or `None` for a Unix socket.
+    fn socket(&self) -> Option<&Socket>;
 }
 
 impl HttpStream for UnixStream {
-    fn progress(&self) -> Option<Progress> {
+    fn socket(&self) -> Option<&Socket> {
         None
     }
 }
 
 impl HttpStream for Socket {
-    fn progress(&self) -> Option<Progress> {
-        Some(self.progress().clone())
+    fn socket(&self) -> Option<&Socket> {
+        Some(self)
     }
 }
 
 impl HttpStream for TlsStream<Socket> {
-    fn progress(&self) -> Option<Progress> {
-        Some(self.get_ref().0.progress().clone())
+    fn socket(&self) -> Option<&Socket> {
+        Some(self.get_ref().0)
     }
 }
 
@@ -150,10 +151,25 @@ impl HttpConnector {
     /// because most proxies allow `CONNECT` only to port 443.
     pub(super) fn forwarding_proxy(&self) -> Option<&Proxy> {
         let is_plain = matches!(&*self.endpoint, HttpEndpoint::Url(url) if !url.tls);
-        if !is_plain || self.options.http2 {
+        // A forwarding proxy would resolve the host name again.
+        if !is_plain || self.options.http2 || self.options.is_public_only {
             return None;
         }
         self.proxy.as_ref().ok()?.as_ref()
+    }
+
+    pub(super) const fn has_proxy(&self) -> bool {
+        matches!(self.proxy, Ok(Some(_)))
+    }
+
+    /// Returns whether the server of a connection to `peer` is known to have no public address.
+    pub(super) fn is_private(&self, peer: Option<IpAddr>) -> bool {
+        let server = match &*self.endpoint {
+            // The peer is the proxy, and only that knows the address of a host name.
+            HttpEndpoint::Url(url) if self.has_proxy() => url.host.parse().ok(),
+            HttpEndpoint::Url(_) | HttpEndpoint::Unix(_) => peer,
+        };
+        server.is_some_and(|address| !is_public(address))
     }
 
     pub(super) fn proxy_authorization(&self) -> Option<HeaderValue> {
@@ -212,6 +228,7 @@ impl HttpConnector {
 
     async fn open_socket(&self, url: &BrokerUrl) -> Result<Socket, Disconnect> {
         let stream = match self.proxy.as_ref().map_err(Clone::clone)? {
+            proxy if self.options.is_public_only => connect_public(url, proxy.as_ref()).await?,
             Some(proxy) if self.forwarding_proxy().is_some() => {
                 self.read_proxy_login();
                 proxy.connect().await?
@@ -249,4 +266,18 @@ impl HttpConnector {
         *cached = Some((Arc::clone(&loaded), revision));
         Ok((loaded.into(), name))
     }
+}
+
+/// Connects to a public address of `url`. It resolves the host name only once, because a second answer
+/// could differ from the one that was checked.
+async fn connect_public(url: &BrokerUrl, proxy: Option<&Proxy>) -> Result<TcpStream, Disconnect> {
+    let addresses = resolve_public(url).await?;
+    let Some(proxy) = proxy else {
+        return connect_first(addresses).await;
+    };
+    let checked = BrokerUrl {
+        host: addresses[0].ip().to_string().into(),
+        ..url.clone()
+    };
+    proxy.tunnel(&checked).await
 }

@@ -169,3 +169,18 @@ async fn streamed_body_outlives_the_client_and_is_limited() {
     let result = read_body(body, 7, &mut Vec::new()).await;
     assert!(matches!(result, Err(BodyError::TooLarge(7))));
 }
+
+#[tokio::test]
+async fn public_only_client_does_not_connect_to_a_name_with_a_private_address() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let options = HttpOptions {
+        is_public_only: true,
+        ..HttpOptions::default()
+    };
+    let client = client(&format!("http://localhost:{port}"), options);
+    let error = client.check_reachable().await.unwrap_err();
+    assert!(error.reason.contains("private address"), "{error}");
+    assert!(listener.accept().is_err());
+}

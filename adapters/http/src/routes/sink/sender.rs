@@ -19,12 +19,10 @@ use weida_net::http::{BodyError, HttpError};
 use super::outbox::Batch;
 use super::request::RequestEncoder;
 use crate::client::connection::{BodyLimit, Client, Response};
+use crate::client::redirect::Redirects;
 use crate::client::response;
 use crate::codec::compression::{Coding, Decoder};
 use crate::routes::headers;
-
-/// The most redirects that one request follows.
-const MAX_REDIRECTS: usize = 5;
 
 /// The largest response that `to.outcome` reads.
 const MAX_OUTCOME_BYTES: usize = 4 << 20;
@@ -130,6 +128,7 @@ impl Drop for InFlight<'_> {
 /// The state that the concurrent requests of a route share.
 pub(super) struct Sender {
     pub(super) client: Client,
+    pub(super) redirects: Redirects,
     pub(super) encoder: Arc<RequestEncoder>,
     pub(super) completer: Completer,
     pub(super) in_flight: Gauge,
@@ -329,7 +328,10 @@ impl Sender {
         };
         let method = &self.encoder.method;
         let path = &self.encoder.shown_path;
-        let reason = format!("the server answered the {method} to {path} with {answer}");
+        let mut reason = format!("the server answered the {method} to {path} with {answer}");
+        if let Some(note) = &response.redirect_note {
+            reason = format!("{reason}; {}", secrets.redact(note));
+        }
         let pause = response::pause(status, &head.headers, SystemTime::now());
         let mut failure = Failure::new(response::outcome(status, pause.is_some()), reason);
         failure.pause = pause;
@@ -352,24 +354,24 @@ impl Sender {
         limit: BodyLimit,
     ) -> Result<Response, Box<Failure>> {
         let path = self.encoder.route_path(target);
-        let mut redirected = None;
-        let mut redirects = 0;
-        loop {
-            let request = self
-                .encoder
-                .encode(redirected.as_ref().unwrap_or(target), messages);
-            let request =
-                request.map_err(|error| Failure::new(Outcome::Dropped(error.cause()), error))?;
-            let response = match self.client.send(request, path, limit).await {
-                Ok(response) => response,
-                Err(error) => return Err(Box::pin(self.classify(error)).await),
-            };
-            let head = &response.head;
-            redirected = response::redirect(head.status, &head.headers, &self.client.url);
-            if redirected.is_none() || redirects == MAX_REDIRECTS {
-                return Ok(response);
+        let encode = || {
+            let request = self.encoder.encode(target, messages);
+            request.map_err(|error| Failure::new(Outcome::Dropped(error.cause()), error))
+        };
+        let client = &self.client;
+        let result = match client.send(encode()?, path, limit).await {
+            Ok(response) if response.head.status.is_redirection() => {
+                Box::pin(
+                    self.redirects
+                        .follow(client, encode()?, response, path, limit),
+                )
+                .await
             }
-            redirects += 1;
+            result => result,
+        };
+        match result {
+            Ok(response) => Ok(response),
+            Err(error) => Err(Box::pin(self.classify(error)).await),
         }
     }
 
