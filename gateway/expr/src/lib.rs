@@ -58,8 +58,9 @@ pub use split::Parts;
 pub use types::Types;
 
 /// The variables that an expression can read.
-const VARIABLES: [&str; 14] = [
+const VARIABLES: [&str; 15] = [
     "json",
+    "is_json",
     "cbor",
     "form",
     "protobuf",
@@ -76,7 +77,7 @@ const VARIABLES: [&str; 14] = [
 ];
 
 /// The variables through which an expression reads the payload.
-pub const PAYLOAD_VARIABLES: [&str; 5] = ["json", "cbor", "form", "protobuf", "payload"];
+pub const PAYLOAD_VARIABLES: [&str; 6] = ["json", "is_json", "cbor", "form", "protobuf", "payload"];
 
 /// Maximum length of an expression, in bytes.
 const MAX_EXPRESSION_BYTES: usize = 8192;

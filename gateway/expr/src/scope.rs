@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
-use cel::common::types::{CelBytes, CelList, CelMap, CelMapKey, CelString};
+use cel::common::types::{CelBool, CelBytes, CelList, CelMap, CelMapKey, CelString};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
 use cel::{Context, ExecutionError};
 use weida_engine::message::envelope::Claims;
+use weida_engine::message::json;
 use weida_engine::message::payload::compression;
 use weida_engine::message::reserved::QUERY_HEADER;
 use weida_engine::{Envelope, Principal};
@@ -31,6 +32,7 @@ pub(crate) struct Scope<'a> {
     message_type: Option<&'a MessageType>,
     protobuf: OnceLock<Document>,
     json: OnceLock<Document>,
+    is_json: OnceLock<Document>,
     cbor: OnceLock<Document>,
     form: OnceLock<Document>,
     query: OnceLock<Document>,
@@ -56,6 +58,7 @@ impl<'a> Scope<'a> {
             message_type,
             protobuf: OnceLock::new(),
             json: OnceLock::new(),
+            is_json: OnceLock::new(),
             cbor: OnceLock::new(),
             form: OnceLock::new(),
             query: OnceLock::new(),
@@ -117,6 +120,7 @@ impl<'a> Scope<'a> {
                         .get_or_init(|| document::json(payload, projection)),
                 )
             }
+            "is_json" => Some(self.is_json.get_or_init(|| self.is_json())),
             "cbor" => Some(self.cbor.get_or_init(|| document::cbor(payload))),
             "form" => {
                 let projection = self.reads.field(name)?;
@@ -158,6 +162,18 @@ impl<'a> Scope<'a> {
             }
             _ => None,
         }
+    }
+
+    fn is_json(&self) -> Document {
+        let payload = &self.envelope.payload;
+        // `false` would filter a deletion that `when` lets pass where it reads `json`.
+        if is_deletion(self.envelope) {
+            return Err(document::invalid("JSON", payload, ""));
+        }
+        // This saves a second pass over a valid payload if the route reads `json` too.
+        let is_decoded = self.document("json").is_some_and(Result::is_ok);
+        let is_json = is_decoded || json::is_json(payload);
+        Ok(Box::new(CelBool::from(is_json)))
     }
 
     fn sender_claims(&self) -> Option<&Claims> {
@@ -272,7 +288,7 @@ impl VariableResolver for Resolver<'_, '_> {
         let envelope = self.scope.envelope;
         let text = |text: &'b str| CowVal::owned(CelString::from(text));
         Some(match name {
-            "json" | "cbor" | "form" | "query" | "claims" | "protobuf" => {
+            "json" | "is_json" | "cbor" | "form" | "query" | "claims" | "protobuf" => {
                 CowVal::Borrowed(&**scope.document(name)?.as_ref().ok()?)
             }
             "payload" => CowVal::owned(CelBytes::from(&envelope.payload[..])),

@@ -83,6 +83,33 @@ fn fields_are_read_by_index_but_fail_as_written() {
 }
 
 #[test]
+fn is_json_tells_whether_json_can_be_read() {
+    let too_deep = "[".repeat(100) + &"]".repeat(100);
+    for payload in ["{}", "21.5", "\u{feff}[1]", r#"{"a": nan}"#, &too_deep] {
+        assert_eq!(eval("is_json", payload), "true", "{payload}");
+    }
+    for payload in ["online", "", "{", "{} {}"] {
+        assert_eq!(eval("is_json", payload), "false", "{payload}");
+        assert_eq!(eval("is_json && has(json.a)", payload), "false");
+    }
+    assert_eq!(eval("is_json && has(json.a)", r#"{"a": 1}"#), "true");
+}
+
+#[test]
+fn is_json_does_not_filter_a_deletion_that_the_destination_applies() {
+    let expressions = Expressions {
+        when: Some(compile("is_json && has(json.a)")),
+        deletions: weida_engine::adapter::Deletions::ByOwnName,
+        ..Expressions::default()
+    };
+    let pipeline = Pipeline::new(expressions, None, 1 << 20).unwrap();
+    let mut deletion = message("");
+    deletion.headers.push("nats.kv-op", "DEL").unwrap();
+    let verdict = pipeline.evaluate(&deletion, None);
+    assert!(matches!(verdict, Ok(Verdict::Forward(_))), "{verdict:?}");
+}
+
+#[test]
 fn form_has_its_parameters_as_text() {
     let payload = "room=a+%C3%A4&temp=21.5&tag=x&tag=y\r\n";
     assert_eq!(

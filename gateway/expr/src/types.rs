@@ -110,6 +110,7 @@ pub(crate) fn check(tree: &IdedExpr) -> Checked {
     Ok(match &tree.expr {
         Expr::Ident(name) => match name.as_str() {
             "json" => Types::JSON,
+            "is_json" => Types::BOOL,
             "payload" => Types::BYTES,
             "topic" | "content_type" | "principal" => Types::STRING,
             "segments" => Types::LIST,

@@ -17,9 +17,10 @@ use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{
     DELETION, EXPIRY, EXPIRY_ORIGINS, REPLY_TO, REQUEST_FIELDS, canonical_name,
 };
+use weida_engine::message::json::is_json;
 use weida_engine::message::payload::compression;
 use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_verified_names};
-use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE, SEND_UNCOMPRESSED};
+use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE, SEND_JSON, SEND_UNCOMPRESSED};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
     ReservedNames, RetainPolicy, Route, RouteId, SourceMode, Template,
@@ -534,11 +535,12 @@ fn evaluate<'a>(
         }
         Ok(Verdict::Filter(reason)) => Err((Outcome::Filtered, reason.into())),
         Err(error) => {
-            let is_unreadable = matches!(error.problem, EvalProblem::Payload { .. });
-            let remedy = if is_unreadable && compression(&envelope.payload).is_some() {
-                SEND_UNCOMPRESSED
-            } else {
-                CORRECT_EXPRESSION
+            let remedy = match error.problem {
+                EvalProblem::Payload { .. } if compression(&envelope.payload).is_some() => {
+                    SEND_UNCOMPRESSED
+                }
+                EvalProblem::Payload { format: "JSON", .. } if !is_json(&envelope.payload) => SEND_JSON,
+                _ => CORRECT_EXPRESSION,
             };
             let reason = Reason::from(error.to_string()).with_remedy(remedy);
             Err((Outcome::Dropped(error.cause()), reason))

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::access::acl::{AclRule, StoredPublish};
 use weida_engine::adapter::{
     AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange,
-    GatewaySettings, GraphNode, Instance, InstanceCaps, Origin, SinkCaps, SinkTexts, SourceCaps, SourceTopics,
-    Task,
+    GatewaySettings, GraphNode, Instance, InstanceCaps, Origin, SinkCaps, SinkTexts, SourceCaps,
+    SourceTopics, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::engine::Unroutable;
@@ -308,11 +308,14 @@ async fn full_spool_of_a_paused_route_is_discarded() {
 
 #[tokio::test(start_paused = true)]
 async fn timeout_expression_and_template_have_a_remedy() {
-    use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_NAME, CORRECT_TEMPLATE, RAISE_TIMEOUT};
+    use weida_engine::remedy::{
+        CORRECT_EXPRESSION, CORRECT_NAME, CORRECT_TEMPLATE, RAISE_TIMEOUT, SEND_JSON,
+    };
 
     for (keys, remedy) in [
         ("timeout = '1s'", RAISE_TIMEOUT),
-        ("transform = 'json.a'", CORRECT_EXPRESSION),
+        ("transform = 'headers.absent'", CORRECT_EXPRESSION),
+        ("transform = 'json.a'", SEND_JSON),
         ("ordering_key = '{meta.absent}'", CORRECT_TEMPLATE),
         ("", CORRECT_NAME),
     ] {

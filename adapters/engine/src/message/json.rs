@@ -9,6 +9,16 @@ pub fn text(payload: &[u8]) -> Option<&str> {
     Some(text.strip_prefix('\u{feff}').unwrap_or(text))
 }
 
+/// Returns whether `payload` is JSON, with the deviations that this module accepts.
+#[must_use]
+pub fn is_json(payload: &[u8]) -> bool {
+    let parses = |text: &str| serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok();
+    let Some(text) = text(payload) else {
+        return false;
+    };
+    parses(text) || replace_non_finite(text, "0").is_some_and(|finite| parses(&finite))
+}
+
 /// Replaces the numbers that are not finite, as C and Python print them for a broken sensor.
 /// Returns `None` if there are none.
 ///

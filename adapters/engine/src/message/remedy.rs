@@ -49,6 +49,9 @@ pub const RAISE_TIMEOUT: &str = "Restore or speed up the destination. If older m
 /// An expression fails for a message.
 pub const CORRECT_EXPRESSION: &str = "Correct the expression, or exclude such messages with `when`. \
                                       `weida-gateway tap {route}` shows them.";
+/// A route has to read a payload as JSON, and it is something else.
+pub const SEND_JSON: &str = "Send JSON, or start `when` with `is_json` to skip other payloads. \
+                             `weida-gateway tap {route}` shows them.";
 /// A route has to read a payload that is compressed.
 pub const SEND_UNCOMPRESSED: &str = "A route cannot read a compressed payload. Turn off \
                                      compression at the sender. An HTTP listener decompresses \

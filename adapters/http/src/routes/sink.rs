@@ -219,7 +219,8 @@ impl RouteSink {
             Ok(None) => self.handle.complete([(delivery.id, Outcome::Filtered)]),
             Err(error) => {
                 let outcome = Outcome::Dropped(error.cause());
-                self.handle.fail(delivery.id, outcome, error.to_string());
+                let reason = Reason::from(error.to_string()).or_remedy(error.remedy());
+                self.handle.fail(delivery.id, outcome, reason);
             }
         }
     }

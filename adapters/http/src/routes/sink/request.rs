@@ -56,6 +56,13 @@ pub(crate) enum EncodeError {
 }
 
 impl EncodeError {
+    pub(crate) const fn remedy(&self) -> Option<&'static str> {
+        match self {
+            Self::NotJson | Self::NotDocument => Some(weida_engine::remedy::SEND_JSON),
+            _ => None,
+        }
+    }
+
     pub(crate) const fn cause(&self) -> DropCause {
         match self {
             Self::Name(rejected) => rejected.cause,

@@ -14,9 +14,10 @@ use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use weida_engine::adapter::{Incident, IncidentKind, RouteEndSpec};
+use weida_engine::message::json::is_json;
 use weida_engine::message::payload::compression;
 use weida_engine::metrics::Gauge;
-use weida_engine::remedy::{CORRECT_EXPRESSION, SEND_UNCOMPRESSED};
+use weida_engine::remedy::{CORRECT_EXPRESSION, SEND_JSON, SEND_UNCOMPRESSED};
 use weida_engine::{
     ConnectionState, Delivery, DeliveryId, NameRejected, Outcome, Reason, Refusal, Route,
     SinkHandle,
@@ -278,6 +279,7 @@ impl Writer {
                 RowError::Expression(_) | RowError::NotObject if is_compressed => {
                     Some(SEND_UNCOMPRESSED)
                 }
+                RowError::NotObject if !is_json(&delivery.envelope.payload) => Some(SEND_JSON),
                 RowError::Expression(_) => Some(CORRECT_EXPRESSION),
                 _ => None,
             };
