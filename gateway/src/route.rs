@@ -417,6 +417,7 @@ impl RouteHandle {
                 timeout: sends_requests.then_some(self.config.settings.unresponsive_after),
                 resends: self.config.route.plan.best().resends(),
                 max_bytes: self.config.route.max_message_bytes,
+                transform: self.config.reply_transform.clone(),
             })));
         }
     }

@@ -145,6 +145,7 @@ fn compile(text: &str, variables: &[&str]) -> Result<Compiled, CompileError> {
     let (mut tree, source) = parsed.map_err(|found| syntax_error(text, found.errors.first()))?;
     let mut reads = Projection::default();
     collect_reads(&mut tree, &mut reads);
+    join_request_variables(&mut tree, variables);
     let patterns = Rewriter::run(&mut tree, &source, variables)?;
     let types = types::check(&tree);
     let types = types.map_err(|(id, problem)| Rewriter::error_in(&source, id, problem))?;
@@ -205,6 +206,22 @@ fn collect_reads(tree: &mut IdedExpr, reads: &mut Projection) {
                 collect_reads(child, reads);
             }
         }
+    }
+}
+
+/// Replaces each selection such as `request.json` with the variable of that name, if there is one.
+fn join_request_variables(tree: &mut IdedExpr, variables: &[&str]) {
+    if let Expr::Select(select) = &tree.expr
+        && let Expr::Ident(owner) = &select.operand.expr
+        && !select.test
+    {
+        let name = format!("{owner}.{}", select.field);
+        if variables.contains(&name.as_str()) {
+            tree.expr = Expr::Ident(name);
+        }
+    }
+    for child in children(&mut tree.expr) {
+        join_request_variables(child, variables);
     }
 }
 

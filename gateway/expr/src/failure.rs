@@ -11,8 +11,8 @@ use cel::{Context, ExecutionError, IdedExpr};
 use crate::error::{EvalProblem, shorten};
 use crate::functions::{CHARGE, REPEAT, SEARCH, with_step_limit};
 use crate::interpreter::interpret;
-use crate::output;
 use crate::rewrite::{operands, selected_from};
+use crate::{REQUEST_PREFIX, output};
 
 /// The variables that have fields.
 const DOCUMENTS: [&str; 8] = [
@@ -139,7 +139,9 @@ impl<'a> Search<'a> {
         if let Expr::Ident(name) = expr {
             return match self.locals.iter().rfind(|(local, _)| local == name) {
                 Some((_, path)) => path.clone(),
-                None => DOCUMENTS.contains(&name.as_str()).then(|| name.clone()),
+                None => DOCUMENTS
+                    .contains(&name.trim_start_matches(REQUEST_PREFIX))
+                    .then(|| name.clone()),
             };
         }
         let container = self.path(selected_from(expr)?, context)?;

@@ -21,6 +21,7 @@
 //! | `output` | encodes results |
 //! | `split` | builds the parts of a message |
 //! | `pipeline` | evaluates a route's expressions in order, and changes the message |
+//! | `reply` | computes a payload from a reply and its request |
 //! | `response` | reads the outcomes of messages from an HTTP response |
 
 mod document;
@@ -37,6 +38,7 @@ mod order;
 mod output;
 mod pipeline;
 mod protobuf;
+mod reply;
 mod response;
 mod rewrite;
 mod scope;
@@ -53,6 +55,7 @@ pub use interpreter::THREAD_STACK_BYTES;
 pub use lookup::Lookup;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
 pub use protobuf::{DescriptorError, MessageType};
+pub use reply::ReplyTransform;
 pub use response::OutcomeExpression;
 pub use split::Parts;
 pub use types::Types;
@@ -78,6 +81,9 @@ const VARIABLES: [&str; 15] = [
 
 /// The variables through which an expression reads the payload.
 pub const PAYLOAD_VARIABLES: [&str; 6] = ["json", "is_json", "cbor", "form", "protobuf", "payload"];
+
+/// The start of the name of each variable that describes the request of a reply.
+const REQUEST_PREFIX: &str = "request.";
 
 /// Maximum length of an expression, in bytes.
 const MAX_EXPRESSION_BYTES: usize = 8192;

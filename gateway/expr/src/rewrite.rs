@@ -183,7 +183,11 @@ impl<'a> Rewriter<'a> {
         depth: usize,
     ) -> Result<Summary, CompileError> {
         let mut names = [&node.iter_var, &node.accu_var].into_iter();
-        if let Some(name) = names.find(|name| self.variables.contains(&name.as_str())) {
+        let is_variable = |name: &&String| {
+            let mut variables = self.variables.iter();
+            variables.any(|variable| variable.split('.').next() == Some(name.as_str()))
+        };
+        if let Some(name) = names.find(is_variable) {
             return Err(self.error(id, CompileProblem::HiddenVariable(name.clone())));
         }
         let range = self.visit(&mut node.iter_range, depth + 1)?;

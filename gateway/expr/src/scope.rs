@@ -17,13 +17,15 @@ use crate::document::{self, Document, Projection};
 use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
 use crate::interpreter::interpret;
-use crate::{Expression, Lookup, MessageType, failure, time};
+use crate::{Expression, Lookup, MessageType, REQUEST_PREFIX, failure, time};
 
 /// The variables of one message. Each is built when an expression first reads it.
 pub(crate) struct Scope<'a> {
     envelope: &'a Envelope,
     /// Whether the destination keeps only the microseconds of `received_at`.
     pub(crate) has_microsecond_times: bool,
+    /// The variables of the request, if the message is a reply.
+    pub(crate) request: Option<Box<Self>>,
     /// The variables and fields that any of the route's expressions reads.
     reads: &'a Projection,
     /// The names of message fields that the route's expressions mention.
@@ -52,6 +54,7 @@ impl<'a> Scope<'a> {
         Self {
             envelope,
             has_microsecond_times: false,
+            request: None,
             reads,
             field_names,
             lookup,
@@ -105,9 +108,20 @@ impl<'a> Scope<'a> {
     /// decoded as an undeclared variable.
     fn payload_problem(&self, error: &ExecutionError) -> Option<&EvalProblem> {
         match error {
-            ExecutionError::UndeclaredReference(name) => self.document(name)?.as_ref().err(),
+            ExecutionError::UndeclaredReference(name) => {
+                let (scope, name) = self.owner_of(name);
+                scope.document(name)?.as_ref().err()
+            }
             _ => None,
         }
+    }
+
+    /// Returns the scope that has a variable, and the variable's name there.
+    fn owner_of<'n>(&self, name: &'n str) -> (&Self, &'n str) {
+        let request = self.request.as_deref();
+        request
+            .zip(name.strip_prefix(REQUEST_PREFIX))
+            .unwrap_or((self, name))
     }
 
     fn document(&self, name: &str) -> Option<&Document> {
@@ -284,8 +298,8 @@ struct Resolver<'s, 'a> {
 
 impl VariableResolver for Resolver<'_, '_> {
     fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
-        let scope = self.scope;
-        let envelope = self.scope.envelope;
+        let (scope, name) = self.scope.owner_of(name);
+        let envelope = scope.envelope;
         let text = |text: &'b str| CowVal::owned(CelString::from(text));
         Some(match name {
             "json" | "is_json" | "cbor" | "form" | "query" | "claims" | "protobuf" => {

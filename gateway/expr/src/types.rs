@@ -18,7 +18,7 @@ use crate::error::{CompileProblem, EvalProblem};
 use crate::functions::{CHARGE, ENV, MATCHES, REPEAT, SEARCH};
 use crate::interpreter::interpret;
 use crate::order::{GREATEST, LEAST, SORT_BY};
-use crate::time;
+use crate::{REQUEST_PREFIX, time};
 
 /// Makes a value of one type.
 type Sample = fn() -> Box<dyn Val>;
@@ -108,7 +108,7 @@ fn fail(tree: &IdedExpr, reason: String) -> Checked {
 /// Returns the types of a rewritten tree.
 pub(crate) fn check(tree: &IdedExpr) -> Checked {
     Ok(match &tree.expr {
-        Expr::Ident(name) => match name.as_str() {
+        Expr::Ident(name) => match name.trim_start_matches(REQUEST_PREFIX) {
             "json" => Types::JSON,
             "is_json" => Types::BOOL,
             "payload" => Types::BYTES,

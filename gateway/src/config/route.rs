@@ -45,7 +45,7 @@ use weida_engine::adapter::{
 use weida_engine::config::{Diagnostics, Location, Section};
 use weida_engine::report;
 use weida_engine::{DeliveryClass, Pattern, RouteId, Template};
-use weida_expr::Pipeline;
+use weida_expr::{Pipeline, ReplyTransform};
 
 pub(super) use self::expressions::descriptor_copy;
 use self::graph::{Edge, Vertex};
@@ -180,6 +180,8 @@ pub struct RouteConfig {
     pub query_values: Vec<Template>,
     /// The route's expressions, if it has any.
     pub pipeline: Option<Arc<Pipeline>>,
+    /// The expression that computes the payload of each reply.
+    pub reply_transform: Option<Arc<ReplyTransform>>,
     /// With `otherwise`, the other routes that read the same source.
     pub alternatives: Vec<Self>,
     /// The names of the source at its broker, such as a queue or a list of topics.

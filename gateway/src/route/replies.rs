@@ -1,7 +1,7 @@
 //! Sends the replies of a route's destination on as messages, for `reply.to`.
 //!
 //! A delivery stays pending until the second route has released its reply. The first route has one
-//! delivery per key in flight, so the replies of a key keep their order.
+//! delivery per key in flight, so the replies of a key keep their order, unless it is unordered.
 //!
 //! A spooled reply is released too. So where the source can wait, a [`ReplyWindow`] keeps its backlog
 //! from moving into the spool.
@@ -18,6 +18,7 @@ use weida_engine::engine::{Call, DeliveryId, RouteEnds};
 use weida_engine::message::fields::CORRELATION;
 use weida_engine::message::reserved::PEER_NAME_HEADER;
 use weida_engine::{AckAction, Completer, Engine, Envelope, Outcome, Reason, Refusal, Reply};
+use weida_expr::ReplyTransform;
 
 /// How often calls are checked for their timeout, and a full window for room.
 const TIMEOUT_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,6 +32,31 @@ pub(super) struct ReplyRoute {
     /// Whether a call that may have run is sent again.
     pub(super) resends: bool,
     pub(super) max_bytes: usize,
+    pub(super) transform: Option<Arc<ReplyTransform>>,
+}
+
+impl ReplyRoute {
+    /// Returns the message that `reply` continues as, or else the outcome of its request.
+    fn message_for(&self, request: &Envelope, reply: Reply) -> Result<Envelope, (Outcome, Reason)> {
+        let mut message = to_message(request, reply);
+        if let Some(transform) = &self.transform
+            && !message.payload.is_empty()
+        {
+            let request = request.clone().into_original();
+            transform.apply(&request, &mut message).map_err(|error| {
+                let remedy = "Correct `reply.transform`. A replay repeats the call.";
+                let reason = Reason::from(error.to_string()).with_remedy(remedy);
+                (Outcome::Dropped(error.cause()), reason)
+            })?;
+        }
+        let size = message.payload.len();
+        let limit = self.max_bytes;
+        if size > limit {
+            let reason = format!("the reply has {size} bytes; `max_message_bytes` is {limit}");
+            return Err((Outcome::Refused(Refusal::TooLarge), reason.into()));
+        }
+        Ok(message)
+    }
 }
 
 /// The most undelivered replies with which a route starts another call.
@@ -74,7 +100,10 @@ pub(super) async fn forward(
                 };
                 if let Some((request, reply)) = replied {
                     unanswered.remove(&id);
-                    forwarding.push(send(route, to_message(&request, *reply), completer, id));
+                    match route.message_for(&request, *reply) {
+                        Ok(message) => forwarding.push(send(route, message, completer, id)),
+                        Err((outcome, reason)) => completer.fail(id, outcome, reason),
+                    }
                 } else if let Some(timeout) = route.timeout {
                     unanswered.insert(id, (completer, Instant::now() + timeout));
                 }
@@ -123,16 +152,9 @@ fn to_message(request: &Envelope, reply: Reply) -> Envelope {
 
 /// Sends `message`, and then completes the delivery `id` that it answers.
 async fn send(route: Arc<ReplyRoute>, message: Envelope, completer: Completer, id: DeliveryId) {
-    let size = message.payload.len();
-    if size > route.max_bytes {
-        let limit = route.max_bytes;
-        let reason = format!("the reply has {size} bytes; `max_message_bytes` is {limit}");
-        completer.fail(id, Outcome::Refused(Refusal::TooLarge), reason);
-        return;
-    }
     let mut source = route.ends.source();
     let mut acks = Vec::new();
-    if size == 0 {
+    if message.payload.is_empty() {
         source.discard(0, &Outcome::Filtered);
     } else {
         source.push(Some(0), message);

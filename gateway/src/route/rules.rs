@@ -67,6 +67,8 @@ pub struct RouteRules {
     later_claim_readers: Vec<Arc<Pipeline>>,
     /// Whether the route can replace a part of a message, whose original it must then keep.
     changes_messages: bool,
+    /// Whether the route has `reply.transform`, which reads that original.
+    transforms_replies: bool,
 }
 
 impl RouteRules {
@@ -114,6 +116,7 @@ impl RouteRules {
             reads_path: config.source.own_path.is_some(),
             sends_requests: config.route.is_request || config.request_spec.is_some(),
             reports: config.settings.report.is_some(),
+            transforms_replies: config.reply_transform.is_some(),
             reads_query,
             forwards_query: later_readers("query").next().is_some(),
             later_claim_readers: later_readers("claims").collect(),
@@ -287,8 +290,14 @@ impl RouteRules {
             envelope.headers.mark_cloud_event(binding);
         }
         if (self.changes_messages || self.has_forbidden_reply_address(envelope)) && !is_final {
-            envelope
-                .change(|envelope| self.apply_changes(changes.unwrap_or_default(), envelope))?;
+            let changes = changes.unwrap_or_default();
+            // Such a message never becomes a dead letter.
+            if envelope.source_mode == SourceMode::Unacknowledged && !self.transforms_replies {
+                envelope.original = Original::Unavailable;
+                self.apply_changes(changes, envelope)?;
+            } else {
+                envelope.change(|envelope| self.apply_changes(changes, envelope))?;
+            }
             // The route may have set that header itself.
             envelope.read_expiry_header(now);
         }
@@ -539,7 +548,9 @@ fn evaluate<'a>(
                 EvalProblem::Payload { .. } if compression(&envelope.payload).is_some() => {
                     SEND_UNCOMPRESSED
                 }
-                EvalProblem::Payload { format: "JSON", .. } if !is_json(&envelope.payload) => SEND_JSON,
+                EvalProblem::Payload { format: "JSON", .. } if !is_json(&envelope.payload) => {
+                    SEND_JSON
+                }
                 _ => CORRECT_EXPRESSION,
             };
             let reason = Reason::from(error.to_string()).with_remedy(remedy);

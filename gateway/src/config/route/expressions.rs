@@ -10,7 +10,7 @@ use weida_engine::message::fields::canonical_name;
 use weida_engine::{HeaderNames, ResponseEvaluator, Template, report};
 use weida_expr::{
     CompileError, CompileProblem, Expression, Expressions, Lookup, MessageType, OutcomeExpression,
-    Pipeline, Types,
+    Pipeline, ReplyTransform, Types,
 };
 
 use super::RouteOptions;
@@ -428,6 +428,40 @@ pub(super) fn compile_outcome(
         other => other.help(),
     };
     report_invalid(text, error, help, draft.to.section.value("outcome"), out);
+    None
+}
+
+/// Compiles `reply.transform`.
+pub(super) fn compile_reply_transform(
+    draft: &RouteDraft,
+    out: &mut Diagnostics,
+) -> Option<ReplyTransform> {
+    let options = &draft.options;
+    let text = options.reply.transform.as_deref()?;
+    let location = draft.section.value("reply.transform");
+    if options.reply.to.is_none() {
+        report!(out, error "E058" at location, "`reply.transform` needs `reply.to`";
+            help: "add `reply.to` with the destination of the result");
+        return None;
+    }
+    // `compile_route` has reported an invalid table.
+    let tables = lookup(draft, &mut Diagnostics::default());
+    let error = match ReplyTransform::compile(text, tables) {
+        Ok(transform) => {
+            check_variables(transform.expression(), options, &location, out);
+            return Some(transform);
+        }
+        Err(error) => error,
+    };
+    let help = match &error.problem {
+        CompileProblem::UnknownVariable(_) => format!(
+            "write `json.NAME` for a field of the reply, or `request.json.NAME` for one of its \
+             request; the variables are `{}`",
+            ReplyTransform::VARIABLES.join("`, `")
+        ),
+        other => other.help(),
+    };
+    report_invalid(text, error, help, location, out);
     None
 }
 

@@ -90,6 +90,7 @@ impl<'a> Planner<'a> {
             series: templates.series.clone(),
             query_values: templates.query_values.clone(),
             pipeline: resolved.pipeline.clone(),
+            reply_transform: resolved.reply_transform.clone(),
             alternatives: alternatives
                 .into_iter()
                 .map(|other| self.plan(other))

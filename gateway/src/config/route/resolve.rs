@@ -9,7 +9,7 @@ use weida_engine::config::{Diagnostic, Diagnostics, Severity, Size};
 use weida_engine::engine::RouteSettings;
 use weida_engine::engine::route::ReplyPolicy;
 use weida_engine::{ColumnEvaluator, NameEvaluator, Route, RouteId, Template};
-use weida_expr::Pipeline;
+use weida_expr::{Pipeline, ReplyTransform};
 
 use super::graph::{self, Edge, Vertex};
 use super::guarantee::RouteDraft;
@@ -27,6 +27,7 @@ pub(super) struct Resolved {
     origins: Vec<NamedOrigin>,
     pub(super) templates: Templates,
     pub(super) pipeline: Option<Arc<Pipeline>>,
+    pub(super) reply_transform: Option<Arc<ReplyTransform>>,
     /// Lacks the fields that need the whole graph, which [`plan`](super::plan) provides.
     pub(super) route: Route,
     /// What the engine gets if memory is ample.
@@ -144,7 +145,8 @@ fn resolve(
     let reads_headers = templates
         .all(&draft)
         .any(|(template, _)| template.uses_headers())
-        || pipeline.iter().any(|pipeline| pipeline.reads("headers"));
+        || pipeline.iter().any(|pipeline| pipeline.reads("headers"))
+        || draft.options.reply.transform.is_some();
     if !reads_headers {
         templates::check_unsent_headers(&draft, out);
     }
@@ -159,6 +161,7 @@ fn resolve(
     Some(Resolved {
         settings: draft.settings(&route, own.own_policy(), is_durable),
         dead_letter_route: dead_letter_route(&draft, writers),
+        reply_transform: expressions::compile_reply_transform(&draft, out).map(Arc::new),
         draft,
         origins,
         templates,

@@ -128,6 +128,9 @@ pub struct ReplyOptions {
     /// A table like a route's `to`. The body of each successful reply goes there as a message, over a
     /// route named `NAME.reply`. By default, replies are discarded.
     pub to: Option<BTreeMap<String, serde_json::Value>>,
+    /// A CEL expression for the payload that goes to `reply.to`. It reads the reply as `json`, and the
+    /// message that was answered as `request.json`: `request.json.merge(json)`.
+    pub transform: Option<String>,
 }
 
 /// The key of a route's `from` table that makes its source a timer.

@@ -6,8 +6,11 @@ use std::sync::Arc;
 use std::thread;
 
 use parking_lot::Mutex;
+use weida_testkit::gateway::base_config;
+use weida_testkit::raw_mqtt::{Client, encode_string, packet, publish};
+use weida_testkit::{Gateway, TIMEOUT, eventually_some};
 
-use crate::common::config::{diagnostics, load_with};
+use crate::common::config::{diagnostics, load_with, repository_path};
 use crate::common::running::{BlockingGateway, MQTT, wait_until};
 
 /// A path, with the status and the body of its answers.
@@ -182,6 +185,41 @@ fn replies_wait_in_the_spool_without_repeating_their_calls() {
     assert!(server.bodies("/scores/t").iter().all(|body| body == "7"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn recipe_enriches_a_reading_with_the_answer_of_an_api() {
+    let page = std::fs::read_to_string(repository_path("docs/cookbook.md")).unwrap();
+    let (_, section) = page.split_once("## Enrich messages").unwrap();
+    let recipe = section.split("```").nth(1).unwrap();
+    let api = Server::start();
+    api.answer("/devices/7", 200, r#"{"site": "ulm", "owner": "ann"}"#);
+    api.answer("/devices/8", 200, "{}");
+    let broker = Gateway::run(&base_config("")).await;
+    let recipe = recipe
+        .trim_start_matches("toml")
+        .replace("localhost", &broker.mqtt_address().to_string())
+        .replace("inventory.example", &api.address.to_string());
+    let mut device = Client::connect(broker.mqtt_port, "device").await;
+    let mut display = Client::connect(broker.mqtt_port, "display").await;
+    display.subscribe("enriched/#").await;
+    // The request is the reading, whatever the route has made of it, and also at QoS 0.
+    let gateway = Gateway::run(&base_config(&format!("{recipe}transform = '0'"))).await;
+    let state = || async { gateway.get("routes/enrich").await["state"] == "idle" };
+    let is_idle = || async { state().await.then_some(()) };
+    assert!(eventually_some(is_idle, TIMEOUT).await.is_some());
+
+    let reading = br#"{"temp": 21.5}"#;
+    let at_qos_0 = packet(0x30, &[&encode_string("plant/7"), &reading[..]].concat());
+    device.send(&publish("plant/8", 1, reading)).await;
+    for sent in [publish("plant/7", 2, reading), at_qos_0] {
+        device.send(&sent).await;
+        let enriched = display.acknowledge_next("enriched/7").await;
+        assert_eq!(enriched, r#"{"site":"ulm","temp":21.5}"#);
+    }
+    let page = "/api/v1/routes/enrich";
+    gateway.wait_for_page(page, r#""dead_lettered":1"#, TIMEOUT).await;
+    assert!(gateway.stdout_of("routes dead list enrich").contains("reply.transform"));
+}
+
 #[test]
 fn keys_that_cannot_work_are_refused_with_the_reason() {
     const TABLES: &str = "broker = [
@@ -204,6 +242,8 @@ fn keys_that_cannot_work_are_refused_with_the_reason() {
             [TIMER, "to = { broker = 'log', topic = 'a' }\n", REPLY],
             "does not reply",
         ),
+        ([TIMER, WEB, "reply.transform = 'json'"], "needs `reply.to`"),
+        ([TIMER, WEB, "reply = { to.broker = 'plant', transform = 'request.id' }"], "request.json.NAME"),
         ([TIMER, batch, REPLY], "a batch has one reply"),
         (
             ["from = { weida = '/a', pattern = 'reply' }\n", WEB, REPLY],

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Envelope, SourceMode};
+use super::Envelope;
 use crate::message::headers::Headers;
 
 /// The form of a message before its route changed it.
@@ -60,10 +60,6 @@ impl Envelope {
     /// Lets `change` replace the payload, headers, content type and ordering key of an unchanged
     /// message, and saves what it has replaced.
     pub fn change<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> T {
-        if self.source_mode == SourceMode::Unacknowledged {
-            self.original = Original::Unavailable;
-            return change(self);
-        }
         let payload = self.payload.clone();
         let headers = self.headers.clone();
         let content_type = self.content_type.clone();
