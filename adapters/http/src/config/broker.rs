@@ -96,7 +96,7 @@ pub(crate) struct SecretHeader {
 #[serde(default)]
 pub(crate) struct SinkConfig {
     /// The template for the path, such as `"/ingest/{topic}"` or `"/set?id={1}"`. It is appended to
-    /// the path of the broker's `url`.
+    /// the path of the broker's `url`. Logs show it, so a token belongs in `url`.
     pub(crate) path: Option<String>,
     /// The request method.
     pub(crate) method: Method,

@@ -216,8 +216,34 @@ async fn recipe_enriches_a_reading_with_the_answer_of_an_api() {
         assert_eq!(enriched, r#"{"site":"ulm","temp":21.5}"#);
     }
     let page = "/api/v1/routes/enrich";
-    gateway.wait_for_page(page, r#""dead_lettered":1"#, TIMEOUT).await;
-    assert!(gateway.stdout_of("routes dead list enrich").contains("reply.transform"));
+    gateway
+        .wait_for_page(page, r#""dead_lettered":1"#, TIMEOUT)
+        .await;
+    assert!(
+        gateway
+            .stdout_of("routes dead list enrich")
+            .contains("reply.transform")
+    );
+}
+
+#[test]
+fn token_in_the_path_of_the_url_is_shown_nowhere() {
+    let server = Server::start();
+    let target = "/bot123456:AAE-hunter2/sendMessage";
+    server.answer(target, 404, "no /bot123456:AAE-hunter2/sendMessage here");
+    let address = server.address.to_string();
+    let config = server.config(&POLL.replace("/api", "/sendMessage"));
+    let config = config.replace(&address, &format!("{address}/bot123456:AAE-hunter2"));
+    let gateway = BlockingGateway::run(&config);
+    let error = "/sendMessage with 404";
+    wait_until(|| gateway.get("routes/poll").to_string().contains(error));
+    let pages = ["status", "routes/poll", "brokers", "config"];
+    let mut shown = Vec::from(pages.map(|page| gateway.get(page).to_string()));
+    shown.extend(gateway.log().iter().map(ToString::to_string));
+    shown.extend(["status", "check"].map(|command| gateway.started().stdout_of(command)));
+    for text in shown {
+        assert!(!text.contains("hunter2"), "{text}");
+    }
 }
 
 #[test]
@@ -243,7 +269,14 @@ fn keys_that_cannot_work_are_refused_with_the_reason() {
             "does not reply",
         ),
         ([TIMER, WEB, "reply.transform = 'json'"], "needs `reply.to`"),
-        ([TIMER, WEB, "reply = { to.broker = 'plant', transform = 'request.id' }"], "request.json.NAME"),
+        (
+            [
+                TIMER,
+                WEB,
+                "reply = { to.broker = 'plant', transform = 'request.id' }",
+            ],
+            "request.json.NAME",
+        ),
         ([TIMER, batch, REPLY], "a batch has one reply"),
         (
             ["from = { weida = '/a', pattern = 'reply' }\n", WEB, REPLY],
