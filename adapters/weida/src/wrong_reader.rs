@@ -31,8 +31,9 @@ impl WrongReader {
         };
         let problem = match self {
             Self::ConsumerAtPublisher => {
-                "is a queue consumer, but the pattern is \"publish\", so it misses what is published \
-                 while it is away; set `to.pattern = \"queue\"`, or use a subscriber"
+                "is a queue consumer, but the pattern is \"publish\", so it misses the messages \
+                 that are published while it is disconnected; set `to.pattern = \"queue\"`, or use \
+                 a subscriber"
             }
             Self::AtQueue(QueueKind::Shared) => {
                 "is a subscriber, and gets nothing because the pattern is \"queue\"; use a queue \
