@@ -34,7 +34,7 @@ pub use self::local::{ConsumeError, LocalConsumer};
 use self::producers::Producers;
 pub use self::registration::{MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name};
 use crate::codec::Codec;
-use crate::queue::Queue;
+use crate::queue::{Queue, WrongReader};
 use crate::state::{Attachment, ConsumerKey, GroupId, SHARED_GROUP, subscription_path};
 use crate::transfer::{FairQueue, SenderKey};
 
@@ -480,7 +480,10 @@ impl<C: Codec, H: Host<C::Message>> Endpoint<C, H> {
             }
             let peer = consumer.peer();
             let queue = &self.queue;
-            *queue.wrong_reader.lock() = Some((now + 3 * TICK, peer));
+            *queue.wrong_reader.lock() = Some(WrongReader {
+                peer,
+                expires_at: now + 3 * TICK,
+            });
             if !self.reported.contains(&consumer.id()) {
                 self.host
                     .on_wrong_reader(peer.as_ref(), &queue.path, queue.kind());

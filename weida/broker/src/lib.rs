@@ -34,7 +34,7 @@ pub use self::endpoint::{
     MAX_SUBSCRIPTION_NAME_BYTES, is_subscription_name,
 };
 pub use self::message::{Message, RawCodec};
-pub use self::queue::{Commit, PendingCommits, Queue, QueueCounters, QueueKind};
+pub use self::queue::{Commit, PendingCommits, Queue, QueueCounters, QueueKind, WrongReader};
 pub use self::state::{OfferError, QueueLimits, QueueStats, StuckConsumer, SubscriptionInfo};
 #[cfg(feature = "store")]
 pub use self::store::{DeadLetter, DiskStore};

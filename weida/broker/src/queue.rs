@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida::Acknowledgement;
 
-pub use self::admin::QueueCounters;
+pub use self::admin::{QueueCounters, WrongReader};
 use crate::codec::Codec;
 use crate::message::{Message, RawCodec};
 use crate::state::{OfferError, QueueLimits, QueueState};
@@ -62,8 +62,8 @@ pub struct Queue<C: Codec = RawCodec> {
     /// Bounds the messages that are in memory to be dead-lettered.
     pub(crate) dead_letter_permits: Semaphore,
     pub(crate) counters: QueueCounters,
-    /// A peer whose subscription can get no message, and until when that is known.
-    pub(crate) wrong_reader: Mutex<Option<(Instant, Option<weida::PeerIdentity>)>>,
+    /// The latest one that an endpoint has found.
+    pub(crate) wrong_reader: Mutex<Option<WrongReader>>,
 }
 
 impl Queue {

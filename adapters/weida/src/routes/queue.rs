@@ -172,8 +172,9 @@ impl FanOut for QueueLease {
     }
 
     fn warning(&self) -> Option<String> {
-        if let Some(peer) = self.queue.wrong_reader() {
-            return Some(WrongReader::AtQueue(self.queue.kind()).describe(peer.as_ref()));
+        if let Some(reader) = self.queue.wrong_reader() {
+            let problem = WrongReader::AtQueue(self.queue.kind());
+            return Some(problem.describe(reader.peer.as_ref()));
         }
         let filter = self.queue.find_filter(mqtt_filter::is_suspect)?;
         Some(mqtt_filter::describe(&filter))

@@ -170,8 +170,12 @@ impl FanOut for Publishers {
     }
 
     fn warning(&self) -> Option<String> {
-        if let Some(peer) = self.plain.iter().find_map(|plain| plain.find_consumer()) {
-            return Some(WrongReader::ConsumerAtPublisher.describe(peer.as_ref()));
+        for plain in &self.plain {
+            let warning =
+                plain.describe_consumer(|peer| WrongReader::ConsumerAtPublisher.describe(peer));
+            if warning.is_some() {
+                return warning;
+            }
         }
         let mut publishers = self.plain.iter();
         let filter = publishers.find_map(|plain| plain.find_filter(mqtt_filter::is_suspect));

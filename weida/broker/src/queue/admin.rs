@@ -4,6 +4,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weida::PeerIdentity;
 
 use super::Queue;
 use crate::codec::Codec;
@@ -27,6 +28,16 @@ pub struct QueueCounters {
     pub overflowed: AtomicU64,
     /// Durable subscriptions that were refused at `max_subscriptions`.
     pub refused_subscriptions: AtomicU64,
+}
+
+/// A peer that is subscribed to a queue, but cannot receive its messages. It is a plain subscriber,
+/// or lacks the durable name that the queue requires.
+#[derive(Clone, Copy, Debug)]
+pub struct WrongReader {
+    /// The peer, or `None` if it is anonymous.
+    pub peer: Option<PeerIdentity>,
+    /// When this record becomes stale. The endpoint renews it while the peer is subscribed.
+    pub(crate) expires_at: Instant,
 }
 
 impl<C: Codec> Queue<C> {
@@ -91,12 +102,11 @@ impl<C: Codec> Queue<C> {
         self.state.lock().find_filter(predicate)
     }
 
-    /// Returns a peer that is subscribed in a way that gets no messages from this queue, if there is
-    /// one. The peer is `None` if it is anonymous.
+    /// Returns a subscriber that cannot receive messages from this queue, if there is one.
     #[must_use]
-    pub fn wrong_reader(&self) -> Option<Option<weida::PeerIdentity>> {
-        let (until, peer) = (*self.wrong_reader.lock())?;
-        (Instant::now() < until).then_some(peer)
+    pub fn wrong_reader(&self) -> Option<WrongReader> {
+        let latest = *self.wrong_reader.lock();
+        latest.filter(|reader| Instant::now() < reader.expires_at)
     }
 
     /// Describes the durable subscriptions. The list is empty until the queue is loaded.

@@ -233,12 +233,15 @@ impl Publisher {
         self.state.attachment.path().find_filter(predicate)
     }
 
-    /// Returns the peer of a queue consumer that reads this path, if there is one. The peer is `None`
-    /// if it is anonymous. This visits every filter.
+    /// Finds a queue consumer that reads this path, and returns what `describe` makes of its peer.
+    /// This visits every filter.
     #[doc(hidden)]
-    pub fn find_consumer(&self) -> Option<Option<weida_core::PeerIdentity>> {
+    pub fn describe_consumer(
+        &self,
+        describe: impl FnOnce(Option<&weida_core::PeerIdentity>) -> String,
+    ) -> Option<String> {
         let connection = self.state.attachment.path().find_consumer()?;
-        Some(connection.peer())
+        Some(describe(connection.peer().as_ref()))
     }
 
     /// Returns whether there are subscribers, and all of them would miss a payload of this size
