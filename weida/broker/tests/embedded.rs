@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weida::extension_keys::SUBSCRIPTION_TAG;
+use weida::extension_keys::{DELIVERY_COUNT, MESSAGE_ID, SUBSCRIPTION_TAG};
 use weida::{
     Acknowledgement, ClientTls, ConsumerOptions, Identity, Incoming, PeerEvent, QueueConsumer,
     Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust, codes,
@@ -449,6 +449,45 @@ async fn queue_keeps_headers_topic_and_sender() {
         assert_metadata(receive(&consumer, "21.5").await.meta(), &client.tls);
     })
     .await;
+}
+
+/// Sends a message that has the ID "7" and was delivered five times, and checks two deliveries.
+async fn assert_delivered_id(url: &str, id: Option<&str>) {
+    let client = Client::new();
+    let consumer = client.consume(url, None).await;
+    let producer = client.runtime.queue_producer(client.tls.clone());
+    producer.connect(url).await.unwrap();
+    let meta = TransferMeta::default()
+        .with_extension(MESSAGE_ID, &"7".into())
+        .and_then(|meta| meta.with_extension(DELIVERY_COUNT, &5_u64.into()));
+    producer.send_with(meta.unwrap(), b"job").await.unwrap();
+
+    let first = receive(&consumer, "job").await;
+    assert_eq!((first.id(), first.delivery_count()), (id, 1));
+    first.requeue();
+    let second = receive(&consumer, "job").await;
+    assert_eq!((second.id(), second.delivery_count()), (id, 2));
+    second.ack().await.unwrap();
+}
+
+#[tokio::test]
+async fn queue_keeps_the_id_from_a_key_and_counts_its_own_deliveries() {
+    with_queue(QueueKind::Shared, &Arc::default(), async |_, url| {
+        Box::pin(assert_delivered_id(url, Some("7"))).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn queue_removes_the_id_from_a_producer_without_a_key() {
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let listener = runtime.listener();
+    let _binding = listener.bind_inproc("no-key").unwrap();
+    let store: Arc<dyn QueueStore<Message>> = Arc::new(MemoryStore::default());
+    let queue: Arc<Queue> = Queue::new("/jobs", QueueKind::Shared, QueueLimits::default(), store);
+    let test = Box::pin(assert_delivered_id("weida+inproc://no-key/jobs", None));
+    let test = async { timeout(TIMEOUT, test).await.unwrap() };
+    queue.run_on(&listener, test).await.unwrap();
 }
 
 #[tokio::test]

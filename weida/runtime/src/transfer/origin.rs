@@ -182,7 +182,8 @@ impl IncomingMeta {
     /// push that was accepted, to restore the order of its key. The former happens if the message's
     /// source sends it again, because it has missed the gateway's acknowledgement.
     ///
-    /// Returns `None` for a published message, and for a sender that is not a gateway.
+    /// Returns `None` for a published message, and for one that has passed no gateway. An embedded
+    /// queue assigns no IDs, but keeps that of a producer with a key.
     pub fn id(&self) -> Option<&str> {
         self.text(keys::MESSAGE_ID)
     }
@@ -229,14 +230,14 @@ impl IncomingMeta {
         let mut extensions = ExtensionsBuf::new();
         for (key, value) in self.extensions.as_extensions().iter() {
             let is_kept = match key {
-                keys::REDELIVERED | keys::MISSED | keys::SUBSCRIPTION_TAG => false,
+                keys::REDELIVERED | keys::DELIVERY_COUNT => false,
+                keys::MISSED | keys::SUBSCRIPTION_TAG => false,
                 keys::PRODUCER_SEQUENCE | keys::LIFETIME => false,
                 // These are written below.
                 keys::HEADERS | keys::HEADER_TYPES => false,
                 keys::EARLIER_HOPS | keys::FORWARDED_PRINCIPAL => false,
-                keys::HOPS | keys::VIA | keys::LABEL | keys::ARRIVAL | keys::ORIGINAL_TOPIC => {
-                    sender.is_some()
-                }
+                keys::HOPS | keys::VIA | keys::LABEL => sender.is_some(),
+                keys::ARRIVAL | keys::MESSAGE_ID | keys::ORIGINAL_TOPIC => sender.is_some(),
                 _ => true,
             };
             if is_kept {
