@@ -304,7 +304,10 @@ pub mod streams {
 
 /// Messages for the unit tests of a handler. They need no runtime.
 pub mod testing {
-    pub use crate::transfer::{MessageOutcome, OutcomeHandle, test_message as message};
+    pub use crate::transfer::{
+        MessageOutcome, OutcomeHandle, test_message as message,
+        test_message_with_id as message_with_id,
+    };
 }
 
 /// Constants of the wire protocol, and application-defined header fields.

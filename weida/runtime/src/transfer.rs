@@ -22,7 +22,9 @@ pub use incoming::IncomingTransfer;
 pub(crate) use message::AckListener;
 #[cfg(any(feature = "blocking", feature = "tower"))]
 pub(crate) use message::impl_message_accessors;
-pub use message::{Acker, Message, MessageOutcome, OutcomeHandle, test_message};
+pub use message::{
+    Acker, Message, MessageOutcome, OutcomeHandle, test_message, test_message_with_id,
+};
 pub use meta::{Gap, IncomingMeta, TransferMeta, new_trace};
 pub use origin::{Claim, ClientId, ForwardedKey, Principal};
 pub use outgoing::OutgoingTransfer;

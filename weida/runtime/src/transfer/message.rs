@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 use weida_core::{Acknowledgement, CursorLevel, Error, Result, codes};
 
+use super::extension_keys::MESSAGE_ID;
 use super::incoming::IncomingTransfer;
 use super::meta::{IncomingMeta, TransferMeta};
 use crate::cursor::{REFUSED_LEVEL, RETRY_LEVEL, ReportReceipt, Reporter};
@@ -116,7 +117,8 @@ impl OutcomeHandle {
     }
 }
 
-/// Creates a message as if an anonymous peer had sent it, and a handle to its outcome.
+/// Creates a message as if an anonymous peer had sent it, and a handle to its outcome. The message
+/// has a new [ID](Message::id). To test a repeat, use [`message_with_id`](test_message_with_id).
 ///
 /// ```
 /// use weida::testing::{self, MessageOutcome};
@@ -134,6 +136,26 @@ impl OutcomeHandle {
 /// assert_eq!(outcome.get(), Some(MessageOutcome::Acknowledged));
 /// ```
 pub fn test_message(meta: TransferMeta, payload: impl Into<Bytes>) -> (Message, OutcomeHandle) {
+    let id = format!("{:032x}", rand::random::<u128>());
+    test_message_with_id(&id, meta, payload)
+}
+
+/// Like [`message`](test_message), with this [ID](Message::id), unless `meta` already has one.
+///
+/// ```
+/// use weida::{TransferMeta, testing};
+///
+/// let (first, _) = testing::message(TransferMeta::default(), "21.5");
+/// let id = first.id().unwrap();
+/// let (repeat, _) = testing::message_with_id(id, TransferMeta::default(), "21.5");
+/// assert_eq!(repeat.id(), Some(id));
+/// ```
+pub fn test_message_with_id(
+    id: &str,
+    mut meta: TransferMeta,
+    payload: impl Into<Bytes>,
+) -> (Message, OutcomeHandle) {
+    let _: Result<(), _> = meta.extensions.insert(MESSAGE_ID, &id.into());
     let outcome = OutcomeHandle::default();
     let message = Message {
         source: Source::Test(Box::new(IncomingMeta::for_test(meta))),
