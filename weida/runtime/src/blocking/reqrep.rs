@@ -75,6 +75,15 @@ impl Requester {
             .run(self.inner.request_with(meta, body.as_ref()))?;
         Ok(IncomingTransfer::new(reply, &self.wait))
     }
+
+    /// Sends `body` as a request with a topic, and returns the whole reply.
+    ///
+    /// # Errors
+    ///
+    /// See [`weida::Requester::ask`](crate::Requester::ask) and the [module documentation](super).
+    pub fn ask(&self, topic: impl Into<String>, body: impl AsRef<[u8]>) -> Result<Vec<u8>> {
+        self.wait.run(self.inner.ask(topic.into(), body.as_ref()))
+    }
 }
 
 /// A blocking [`weida::Replier`](crate::Replier). Clones share the same endpoint, so several
