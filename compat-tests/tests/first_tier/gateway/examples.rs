@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+use futures_util::{Stream, StreamExt as _};
 use rumqttc::v5::mqttbytes::QoS;
 use rumqttc::v5::mqttbytes::v5::{Packet, Publish, PublishProperties};
 use rumqttc::v5::{AsyncClient, Event, EventLoop, MqttOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use weida::{ClientTls, ConsumerOptions, Identity, Message, Runtime, RuntimeConfig, Trust};
 use weida_testkit::gateway::base_config;
 use weida_testkit::{Gateway, Process, TIMEOUT, bin, book, free_address, raw_mqtt, run_command};
 
@@ -72,7 +74,7 @@ async fn example_admits_one_zeromq_subscriber_and_refuses_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
-    let identity = weida::Identity::generate().unwrap();
+    let identity = Identity::generate().unwrap();
     let address = free_address().to_string();
     let gateway = Gateway::run(&base_config(&format!(
         "[[route]]\nname = 'readings'\nfrom = {{ listener = 'mqtt', topic = '#' }}
@@ -255,9 +257,8 @@ async fn worker_example_gets_the_job_that_a_killed_queue_has_stored() {
     let gateway = Gateway::run(&base_config("")).await;
     let args = ["127.0.0.1:0"];
     let (mut queue, url) = start_server("examples/durable_queue", &args, &gateway).await;
-    let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
-    let tls = weida::ClientTls::new(weida::Trust::by_address());
-    let producer = runtime.queue_producer(tls.with_identity(weida::Identity::generate().unwrap()));
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let producer = runtime.queue_producer(new_peer());
     producer.connect(&url).await.unwrap();
     assert_eq!(
         producer.send(b"12").await.unwrap(),
@@ -272,12 +273,73 @@ async fn worker_example_gets_the_job_that_a_killed_queue_has_stored() {
     runtime.close_now().await;
 }
 
+const SERVICE_GUIDE: &str = include_str!("../../../../docs/guides/rust-service.md");
+
+/// Runs a guide's file from its weida listener on, at an address that a restart keeps.
+async fn run_file_of(guide: &str) -> Gateway {
+    let tables = &guide[guide.find("[[listener]]\nname = \"weida\"").unwrap()..];
+    let (tables, _) = tables.split_once("```").unwrap();
+    let address = free_address().to_string();
+    let tables = tables
+        .replace("127.0.0.1:7443", &address)
+        .replace("0.0.0.0:7443", &address);
+    Gateway::run(&base_config(&tables)).await
+}
+
+fn new_peer() -> ClientTls {
+    ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_example_consumes_the_queue_of_its_guide() {
+    let gateway = run_file_of(include_str!("../../../../docs/guides/queues.md")).await;
+    let url = format!("{}/jobs", gateway.weida);
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let producer = runtime.queue_producer(new_peer());
+    producer.connect(&url).await.unwrap();
+    producer.send(b"12").await.unwrap();
+    let worker = Process::builder(bin("examples/worker").unwrap()).arg(&url);
+    let worker = worker.current_dir(gateway.path("")).spawn().await.unwrap();
+    assert!(worker.wait_for_line("144", TIMEOUT).await.is_some());
+    runtime.close_now().await;
+}
+
+async fn alarms(
+    runtime: &Runtime,
+    tls: ClientTls,
+    gateway: &str,
+) -> weida::Result<impl Stream<Item = weida::Result<Message>> + use<>> {
+    let options = ConsumerOptions::default()
+        .with_durable_name("alarms")
+        .with_filter("plant.*.alarm");
+    let consumer = runtime.queue_consumer(tls, options);
+    consumer.connect(&format!("{gateway}/plant")).await?;
+    Ok(consumer.messages())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn function_of_the_service_guide_receives_only_alarms() {
+    let printed = &SERVICE_GUIDE[SERVICE_GUIDE.find("async fn alarms").unwrap()..];
+    let (printed, _) = printed.split_once("```").unwrap();
+    assert!(include_str!("examples.rs").contains(printed));
+
+    let gateway = run_file_of(SERVICE_GUIDE).await;
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let stream = alarms(&runtime, new_peer(), &gateway.weida).await.unwrap();
+    let mut device = raw_mqtt::Client::connect(gateway.mqtt_port, "").await;
+    for topic in ["plant/7/temp", "plant/7/alarm"] {
+        device.send(&raw_mqtt::publish(topic, 1, b"hot")).await;
+        device.expect_bytes(&raw_mqtt::puback(1)).await;
+    }
+    let mut stream = Box::pin(stream);
+    let first = tokio::time::timeout(TIMEOUT, stream.next()).await.unwrap();
+    assert_eq!(first.unwrap().unwrap().topic(), Some("plant.7.alarm"));
+    runtime.close_now().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn service_example_serves_browsers_and_loses_nothing_in_a_deployment() {
-    let guide = include_str!("../../../../docs/guides/rust-service.md");
-    let tables = &guide[guide.find("[[listener]]\nname = \"weida\"").unwrap()..];
-    let tables = tables.split_once("```").unwrap().0.replace(":7443", ":0");
-    let gateway = Gateway::run(&base_config(&tables)).await;
+    let gateway = run_file_of(SERVICE_GUIDE).await;
     let start = async || {
         let service = Process::builder(bin("examples/service").unwrap())
             .args([&gateway.weida, "127.0.0.1:0"])
@@ -341,11 +403,7 @@ async fn service_example_serves_browsers_and_loses_nothing_in_a_deployment() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_example_stores_each_reading_once_although_both_sides_are_killed() {
-    let guide = include_str!("../../../../docs/guides/rust-service.md");
-    let tables = &guide[guide.find("[[listener]]\nname = \"weida\"").unwrap()..];
-    let tables = tables.split_once("```").unwrap().0;
-    let tables = tables.replace("127.0.0.1:7443", &free_address().to_string());
-    let mut gateway = Gateway::run(&base_config(&tables)).await;
+    let mut gateway = run_file_of(SERVICE_GUIDE).await;
     let start = async |gateway: &Gateway| {
         let service = Process::builder(bin("examples/service").unwrap())
             .args([&gateway.weida, "127.0.0.1:0"])
