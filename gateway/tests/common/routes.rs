@@ -20,13 +20,14 @@ use weida_core::Fingerprint;
 use weida_engine::adapter::Process;
 use weida_engine::metrics::{LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp, RouteState};
 use weida_engine::{
-    Completer, ConnectionState, Counters, DeliveryId, Envelope, GatewayId, Outcome, SessionRef,
-    SinkHandle, SourceMode, Topic,
+    Completer, ConnectionState, Counters, DeliveryId, Envelope, GatewayId, MemoryStore, Outcome,
+    SessionRef, SinkHandle, SourceMode, Topic,
 };
 use weida_gateway::config::{Config, ConfigInput, load};
-use weida_gateway::monitor::GatewayState;
+use weida_gateway::monitor::{Alarm, GatewayState};
 use weida_gateway::process::identity;
 use weida_gateway::route::RouteHandle;
+use weida_gateway::storage::Persistence;
 use weida_gateway::topology::{PrepareError, PreparedTopology, Topology, TopologyContext};
 use weida_mqtt::MQTT;
 use weida_native::Inspector;
@@ -164,6 +165,17 @@ pub(crate) fn input(file: PathBuf) -> ConfigInput {
 impl TestTopology {
     /// Starts a gateway with these `[[route]]` and `[[acl]]` tables.
     pub(crate) async fn start(tables: &str) -> Self {
+        Self::start_on(tables, None).await
+    }
+
+    /// Like [`start`](Self::start), with a store in memory, which a queue needs.
+    pub(crate) async fn start_with_store(tables: &str) -> Self {
+        let store = Arc::new(MemoryStore::new(u64::MAX, u64::MAX));
+        let persistence = Persistence::load(store, CancellationToken::new()).await;
+        Self::start_on(tables, Some(Arc::new(persistence.unwrap()))).await
+    }
+
+    async fn start_on(tables: &str, persistence: Option<Arc<Persistence>>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let config = configure(folder.path(), tables);
         let key = identity::create(&config.settings.identity.key_file).unwrap();
@@ -175,7 +187,7 @@ impl TestTopology {
         let cx = TopologyContext {
             process: Arc::clone(&process),
             state: Arc::clone(&state),
-            persistence: None,
+            persistence,
             tracer: Arc::default(),
             inherited: BTreeMap::new(),
             failed: CancellationToken::new(),
@@ -234,6 +246,13 @@ impl TestTopology {
                 == count
         })
         .await;
+    }
+
+    /// Evaluates the alarms, as the event loop does every second, and returns the one with `code`.
+    pub(crate) fn sample_alarm(&self, code: &str) -> Option<Alarm> {
+        self.state.sample(Instant::now());
+        let mut alarms = self.state.alarms().into_iter();
+        alarms.find(|alarm| alarm.code.as_str() == code)
     }
 
     /// Closes all routes, as the end of a shutdown does.

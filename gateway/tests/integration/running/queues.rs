@@ -4,8 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use tokio::time::timeout;
 use weida::{Acknowledgement, ClientTls, ConsumerOptions, Error, TransferMeta, Trust};
+use weida_testkit::{free_port, skip_time};
 
 use crate::common::queues::{Hub, JOBS, expect, new_peer};
+use crate::common::routes::{ANY_PEER, Peer, TestTopology};
 use crate::common::running::{MQTT, MqttStream, TIMEOUT, wait_until};
 
 const EVENTS: &str = "[[route]]
@@ -650,4 +652,101 @@ async fn repeat_has_the_same_id_and_time_also_after_a_restart() {
     for (consumer, identity) in consumers.iter().zip(known) {
         assert_eq!(identify(&expect(consumer, "1").await), identity);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_push_has_the_same_id_and_time_also_after_a_restart() {
+    let first = Peer::new();
+    let port = free_port();
+    let mut hub = Hub::run(&format!(
+        "[[route]]\nname = 'push'\nfrom.weida = '/in'\noverflow = 'spill'
+        to.weida = 'weida://{}@127.0.0.1:{port}/out'",
+        first.key()
+    ));
+    let next = async |puller: &weida::Puller| {
+        let message = timeout(TIMEOUT, puller.recv_message(1)).await;
+        message.unwrap().unwrap()
+    };
+    let identify = |message: &weida::Message| {
+        let id = message.id().unwrap().to_owned();
+        (id, message.received_at().unwrap())
+    };
+    // The receiver is not bound yet, so the gateway stores the message.
+    hub.push("/in", "1").await;
+    let puller = first.listener.puller("/out").unwrap();
+    let binding = first.bind(port).await;
+    let original = next(&puller).await;
+    let identity = identify(&original);
+    assert_eq!(original.delivery_count(), 1);
+    original.requeue();
+    let repeat = next(&puller).await;
+    assert_eq!(identify(&repeat), identity);
+    assert_eq!(repeat.delivery_count(), 2);
+
+    first.runtime.close_now().await;
+    drop((puller, binding, repeat));
+    hub.restart();
+    let second = Peer {
+        identity: first.identity,
+        ..Peer::new()
+    };
+    let puller = second.listener.puller("/out").unwrap();
+    let _binding = second.bind(port).await;
+    let repeat = next(&puller).await;
+    assert_eq!(identify(&repeat), identity);
+    repeat.ack().await.unwrap();
+
+    let pusher = hub.runtime.pusher(new_peer());
+    pusher.connect(&format!("{}/in", hub.url)).await.unwrap();
+    pusher.send(b"1").await.unwrap();
+    let other = next(&puller).await;
+    assert_ne!(identify(&other).0, identity.0);
+    other.ack().await.unwrap();
+}
+
+#[tokio::test]
+async fn hung_worker_raises_an_alarm_until_it_makes_progress() {
+    // Shorter than the idle timeout of a connection.
+    const STEP: Duration = Duration::from_secs(5);
+
+    let gateway = TestTopology::start_with_store(&format!("{JOBS}{ANY_PEER}")).await;
+    let url = gateway.url("/jobs");
+    let worker = Peer::new();
+    let tls = worker.client_tls(&gateway);
+    let options = ConsumerOptions::default()
+        .with_instance("worker-1")
+        .with_prefetch(64);
+    let consumer = worker.runtime.queue_consumer(tls.clone(), options);
+    consumer.connect(&url).await.unwrap();
+    let producer = worker.runtime.queue_producer(tls);
+    producer.connect(&url).await.unwrap();
+    // Each job also keeps the shared connection alive.
+    let pass = async |duration: Duration| {
+        let mut jobs = Vec::new();
+        for _ in 0..duration.as_secs() / STEP.as_secs() {
+            producer.send(b"job").await.unwrap();
+            jobs.push(expect(&consumer, "job").await);
+            skip_time(STEP).await;
+            gateway.sample_alarm("consumer_stuck");
+        }
+        jobs
+    };
+
+    let mut held = pass(Duration::from_secs(20)).await;
+    assert_eq!(gateway.sample_alarm("consumer_stuck"), None);
+    held.extend(pass(Duration::from_secs(120)).await);
+    let alarm = gateway.sample_alarm("consumer_stuck").unwrap();
+    assert_eq!(alarm.subject, "/jobs");
+    for name in ["worker-1", &worker.key().to_string()] {
+        assert!(alarm.message.contains(name), "{}", alarm.message);
+    }
+    assert!(alarm.remedy.contains("prefetch of 1"), "{}", alarm.remedy);
+
+    for job in held {
+        job.ack().await.unwrap();
+    }
+    for _ in 0..20 {
+        pass(STEP).await.remove(0).ack().await.unwrap();
+    }
+    assert_eq!(gateway.sample_alarm("consumer_stuck"), None);
 }
