@@ -10,6 +10,7 @@ architectures=(aarch64 x86_64)
 #   arch, triple   its name in `uname -m`, and its Rust target
 #   debian_arch    its name in Debian packages and container images
 #   cross_prefix   the prefix of its gcc and binutils; empty on a machine of this architecture
+#   libc_package   the Debian package with its static C library
 #   emulator       the command that runs its programs; empty likewise
 select_arch() {
     case "$1" in
@@ -17,9 +18,10 @@ select_arch() {
         aarch64 | arm64) arch=aarch64 debian_arch=arm64 ;;
         *) echo "$0: unsupported architecture $1; choose x86_64 or aarch64" >&2; exit 2 ;;
     esac
-    triple="$arch-unknown-linux-gnu" cross_prefix='' emulator=()
+    triple="$arch-unknown-linux-gnu" cross_prefix='' libc_package=libc6-dev emulator=()
     if [ "$arch" != "$(uname -m)" ]; then
         cross_prefix="$arch-linux-gnu-" emulator=("qemu-$arch" -L "/usr/$arch-linux-gnu")
+        libc_package="libc6-dev-$debian_arch-cross"
     fi
 }
 
@@ -32,7 +34,7 @@ require_emulator() { [ -z "$cross_prefix" ] || require_tool "${emulator[0]}" qem
 
 require_compiler() {
     [ -n "$cross_prefix" ] || return 0
-    require_tool "${cross_prefix}gcc" "gcc-${arch/_/-}-linux-gnu libc6-dev-$debian_arch-cross"
+    require_tool "${cross_prefix}gcc" "gcc-${arch/_/-}-linux-gnu $libc_package"
     [ -d "$(rustc --print target-libdir --target "$triple")" ] \
         || { echo "$0: Rust's library for $arch is not installed; run: rustup target add $triple" >&2; exit 1; }
 }

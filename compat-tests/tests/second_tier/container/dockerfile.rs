@@ -19,11 +19,13 @@ cp /binary "target/$2/dist/weida-gateway"
 "#;
 
 /// The host folders that are mounted into the build.
-const HOST_MOUNTS: [&str; 6] = [
+const HOST_MOUNTS: [&str; 8] = [
     "/usr/bin",
     "/usr/lib",
     "/usr/lib64",
     "/usr/include",
+    "/usr/share",
+    "/var/lib/dpkg",
     "/etc/alternatives",
     "/etc/ssl",
 ];

@@ -1,4 +1,4 @@
-//! The Debian package, its systemd unit and the SBOM.
+//! The Debian package, its systemd unit, the notices and the SBOM.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -72,6 +72,9 @@ fn debian_package_installs_and_purges() {
     ] {
         assert!(root.join(file).exists(), "{file}");
     }
+    let copyright = root.join("usr/share/doc/weida-gateway/copyright");
+    let copyright = std::fs::read_to_string(copyright).unwrap();
+    assert!(copyright.contains("\nComponent: quinn "));
     dpkg(&["--purge", "weida-gateway"]);
     assert!(!root.join("usr/bin/weida-gateway").exists());
 }
@@ -117,10 +120,46 @@ fn sbom_lists_the_runtime_dependencies() {
     for included in ["weida", "weida-mqtt", "quinn", "rustls", "aws-lc-rs"] {
         assert!(find(included).is_some(), "{included}");
     }
+    for not_a_crate in ["aws-lc", "glibc", "libgcc", "rust-std", "ca-certificates"] {
+        assert!(find(not_a_crate).is_some(), "{not_a_crate}");
+    }
     for excluded in ["weida-testkit", "rumqttd", "proptest", "serde_derive", "cc"] {
         assert!(find(excluded).is_none(), "{excluded}");
     }
     let quinn = find("quinn").unwrap();
     assert_eq!(quinn["hashes"][0]["alg"], "SHA-256");
     assert!(quinn["licenses"][0]["expression"].is_string());
+}
+
+#[test]
+fn image_has_the_notices_of_all_its_parts() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut stage = Command::new(package().join("../../docker/stage"));
+    run_ok(stage.arg("/bin/true").arg(folder.path()));
+    let notices = folder.path().join("licenses/THIRD-PARTY-NOTICES.txt");
+    let notices = std::fs::read_to_string(notices).unwrap();
+    for text in [
+        // This crate has no licence file.
+        "Component: async-nats ",
+        // The C libraries.
+        "Microsoft Corporation, Daan Leijen",
+        "The OpenSSL Project",
+        "GNU LESSER GENERAL PUBLIC LICENSE",
+        "Component: Rust standard library ",
+        "Component: Mozilla CA certificates ",
+    ] {
+        assert!(notices.contains(text), "{text}");
+    }
+}
+
+#[test]
+fn check_names_a_linked_crate_that_has_no_notice() {
+    let notices = std::fs::read_to_string(package().join("../../THIRD-PARTY-NOTICES.txt")).unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, notices.replace("Component: quinn ", "")).unwrap();
+    let mut check = Command::new(package().join("crate-notices"));
+    let output = check.arg("check").arg(file.path()).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success());
+    assert!(errors.contains("has no notice for quinn 0."), "{errors}");
 }
