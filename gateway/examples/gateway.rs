@@ -1,4 +1,4 @@
-//! The `weida-gateway` command as an example, which `cargo demo` runs.
+//! The `weida-gateway` command as an example, which `cargo demo` and `cargo gateway` run.
 //!
 //! Cargo builds an example with the features that the tests enable, and a binary without them. So
 //! `cargo test --workspace` reuses every crate that was compiled for this program.

@@ -125,6 +125,7 @@ fn program_arguments<'a>(words: &'a [&'a str], program: &str) -> Option<&'a [&'a
         |word: &str| words.get(words.iter().rposition(|candidate| *candidate == word)? + 1..);
     match words {
         [first, rest @ ..] | ["sudo", first, rest @ ..] if *first == program => Some(rest),
+        ["cargo", "gateway", rest @ ..] if program == "weida-gateway" => Some(rest),
         ["cargo", "run", ..] if words.contains(&program) => after("--"),
         // Without arguments, the image runs its default command.
         ["docker", "run", ..] => {

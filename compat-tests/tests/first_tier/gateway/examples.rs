@@ -11,7 +11,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use weida::{ClientTls, ConsumerOptions, Identity, Message, Runtime, RuntimeConfig, Trust};
 use weida_testkit::gateway::base_config;
-use weida_testkit::{Gateway, Process, TIMEOUT, bin, book, free_address, raw_mqtt, run_command};
+use weida_testkit::{
+    Gateway, Process, Ready, TIMEOUT, bin, book, free_address, raw_mqtt, run_command,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn peers_and_refuse_examples_run_to_completion() {
@@ -119,22 +121,55 @@ async fn readings_example_reads_the_path_of_the_demo() {
     assert_eq!(line.unwrap(), "plant/demo/temp: 21.5");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn readings_example_reads_the_path_of_the_readme() {
-    let readme = include_str!("../../../../README.md");
-    let (_, rest) = readme.split_once("```toml\n").unwrap();
-    let (config, _) = rest.split_once("```").unwrap();
-    let builder = Gateway::builder();
-    let state = builder.path("state");
-    let builder = builder
-        .config(&config.replace(":1883", ":0").replace(":7443", ":0"))
-        .env("XDG_STATE_HOME", state)
-        .env("WEIDA_GATEWAY__ADMIN__BIND", free_address().to_string());
-    let gateway = builder.start().await;
-    assert!(gateway.stdout_of("identity show").contains("weida://"));
-    let example = start_readings(&gateway).await;
+/// Stands in for Cargo: runs the example that `cargo run --example NAME --` or the alias names.
+const CARGO: &str = r#"#!/bin/sh
+if [ "$1" = gateway ]; then shift; set -- $GATEWAY_ALIAS "$@"; fi
+[ "$1 $2 $4" = "run --example --" ] || exit 2
+program="$EXAMPLES/$3"
+shift 4
+exec "$program" "$@"
+"#;
 
-    let mut device = raw_mqtt::Client::connect(gateway.mqtt_port, "sensor").await;
+#[tokio::test(flavor = "multi_thread")]
+async fn path_example_of_the_readme_works_when_it_is_pasted_whole() {
+    let mut blocks = book::snippets().unwrap();
+    blocks.retain(|block| block.location.starts_with("README"));
+    let block = |text: &str| {
+        let found = blocks.iter().find(|block| block.text.contains(text));
+        found.unwrap().text.as_str()
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let mqtt = free_address();
+    let config = block("[[route]]")
+        .replace("127.0.0.1:1883", &mqtt.to_string())
+        .replace("127.0.0.1:7443", &free_address().to_string());
+    std::fs::write(folder.path().join("gateway.toml"), config).unwrap();
+    std::fs::write(folder.path().join("cargo"), CARGO).unwrap();
+    let aliases = include_str!("../../../../.cargo/config.toml");
+    let aliases: toml::Table = aliases.parse().unwrap();
+    let alias = aliases["alias"]["gateway"].as_str().unwrap();
+
+    // The last command goes into the background too, so that the shell can pass on a SIGTERM.
+    let script = format!(
+        "shopt -s expand_aliases; alias cargo='sh cargo'; set -e\n\
+         trap 'kill $(jobs -p); wait' EXIT\n{} &\nwait",
+        block("--example readings").trim_end()
+    );
+    let shell = Process::builder("bash")
+        .args(["-c", &script])
+        .current_dir(folder.path())
+        .env("GATEWAY_ALIAS", alias)
+        .env(
+            "EXAMPLES",
+            bin("examples/gateway").unwrap().parent().unwrap(),
+        )
+        .env("XDG_STATE_HOME", folder.path().join("state"))
+        .env("WEIDA_GATEWAY__ADMIN__BIND", free_address().to_string())
+        .ready(Ready::Port(mqtt))
+        .ready_within(TIMEOUT);
+    let example = shell.spawn().await.unwrap();
+
+    let mut device = raw_mqtt::Client::connect(mqtt.port(), "sensor").await;
     let body = [raw_mqtt::encode_string("plant/7/temp"), b"21.5".to_vec()].concat();
     let reading = raw_mqtt::packet(0x30, &body);
     // The program misses what is published before it has subscribed.
