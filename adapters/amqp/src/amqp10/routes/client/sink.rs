@@ -4,6 +4,7 @@
 //! the broker's outcome. It has no timeout for outcomes: the idle timeout detects a dead
 //! connection.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
@@ -498,85 +499,123 @@ impl SendingLink<'_> {
         self.writer.sink.fail(sent.delivery.id, outcome, reason);
     }
 
-    /// Completes every message that is still outstanding when the link ends.
+    /// Completes every message that is still outstanding when the link ends. If a message may have
+    /// ended the link, returns `Interrupted` instead of the error, because the broker is healthy.
     fn end(mut self, result: Result<ServeEnd, ClientError>) -> Result<ServeEnd, ClientError> {
         let now = Instant::now();
-        let error = result.as_ref().err();
-        let detail = error.map_or_else(
-            || "the gateway is shutting down".into(),
-            ClientError::to_string,
-        );
-        self.writer.metrics.set_blocked(false, now);
-        self.writer
-            .metrics
-            .status
-            .in_flight()
-            .dec_by(gauge_value(self.in_flight.len()));
+        let metrics = &self.writer.metrics;
+        metrics.set_blocked(false, now);
+        let in_flight = gauge_value(self.in_flight.len());
+        metrics.status.in_flight().dec_by(in_flight);
         self.writer.sink.complete(self.completed.drain(..));
-        let cause = error.map_or(EndCause::Gateway, EndCause::of);
-        let denied = error.and_then(ClientError::error).and_then(denied_topic);
-        // The error identifies a message only if it names a subject, or one is in flight.
-        let suspect = self.in_flight.iter().find(|(_, sent)| {
-            self.in_flight.len() == 1 || denied.is_some_and(|subject| subject == sent.subject)
-        });
-        let suspect_id = suspect.map(|(id, _)| *id);
+
+        let end = LinkEnd::new(result.as_ref().err(), &self.in_flight);
+        self.complete_outstanding(&end);
+        if let EndCause::Message(outcome) = &end.cause
+            && !self.in_flight.is_empty()
+        {
+            self.prepare_serial_sending(&end, outcome, now);
+            return Ok(ServeEnd::Interrupted);
+        }
+        result
+    }
+
+    fn complete_outstanding(&self, end: &LinkEnd) {
         let writer = &*self.writer;
         for (&id, sent) in &self.in_flight {
             let may_resend = writer.config.route.may_resend(&sent.delivery.envelope);
-            let outcome = match &cause {
-                EndCause::Lost => Some(Outcome::Indeterminate),
-                // These are resent, although they may have arrived.
-                EndCause::Outage => may_resend.then_some(Outcome::Unavailable),
-                EndCause::Message(Outcome::Uncertain) if !may_resend => None,
-                EndCause::Message(outcome) if suspect_id == Some(id) => Some(outcome.clone()),
-                // The broker processed nothing after the message that it denied.
-                EndCause::Message(_) if suspect_id.is_some_and(|suspect| suspect < id) => {
-                    Some(Outcome::Unavailable)
-                }
-                EndCause::Message(_) | EndCause::Gateway => None,
-            };
-            match outcome {
+            match end.outcome_of(id, may_resend) {
                 Some(outcome) => {
-                    let reason = writer.reason(&sent.subject, &detail);
-                    self.fail(
-                        sent,
-                        outcome,
-                        reason.or_remedy(error.and_then(ClientError::remedy)),
-                    );
+                    let reason = writer.reason(&sent.subject, &end.detail);
+                    self.fail(sent, outcome, reason.or_remedy(end.remedy));
                 }
                 None => writer.sink.interrupt([sent.delivery.id]),
             }
         }
-        let unsent = self
-            .unsent
-            .iter()
-            .map(|unsent| (unsent.id, Outcome::Unavailable));
-        writer.sink.complete(unsent);
+        let unsent = self.unsent.iter();
+        let outcomes = unsent.map(|delivery| (delivery.id, Outcome::Unavailable));
+        writer.sink.complete(outcomes);
         if let Some(requests) = &self.replies {
             requests.abandon();
         }
-        let outcome = match cause {
-            EndCause::Message(outcome) if !self.in_flight.is_empty() => outcome,
-            EndCause::Message(_) | EndCause::Gateway | EndCause::Lost | EndCause::Outage => {
-                return result;
-            }
-        };
-        if suspect.is_none() {
+    }
+
+    /// Makes the next link send one message at a time, because a message with this `outcome` may
+    /// have ended this one.
+    fn prepare_serial_sending(&mut self, end: &LinkEnd, outcome: &Outcome, now: Instant) {
+        let writer = &mut *self.writer;
+        writer.serial_remaining = SERIAL_MESSAGES;
+        let Some(suspect) = end.suspect else {
             let route = &writer.config.route.name;
-            warn!(%route, error = detail, "link failed; sending messages one at a time");
-        }
+            warn!(%route, error = end.detail, "link failed; sending messages one at a time");
+            writer.sink.retry_now();
+            return;
+        };
         // An uncertain message keeps its backoff, so that other keys get their turn.
-        if outcome != Outcome::Uncertain || suspect.is_none() {
+        if *outcome != Outcome::Uncertain {
             writer.sink.retry_now();
         }
-        if denied.is_some()
-            && let Some((_, sent)) = suspect
-        {
-            let reason = writer.reason(&sent.subject, &detail);
-            self.writer.denied.record_denial(&sent.subject, reason, now);
+        if end.is_denial {
+            let subject = &self.in_flight[&suspect].subject;
+            let reason = writer.reason(subject, &end.detail);
+            writer.denied.record_denial(subject, reason, now);
         }
-        self.writer.serial_remaining = SERIAL_MESSAGES;
-        Ok(ServeEnd::Interrupted)
+    }
+}
+
+/// The end of a link, and what it says about the messages in flight.
+struct LinkEnd {
+    cause: EndCause,
+    /// The delivery ID of the message that the error is about, if that is known.
+    suspect: Option<u32>,
+    /// Whether the error names a subject that the broker has denied.
+    is_denial: bool,
+    detail: String,
+    remedy: Option<&'static str>,
+}
+
+impl LinkEnd {
+    /// `error` is `None` if the gateway has ended the link.
+    fn new(error: Option<&ClientError>, in_flight: &BTreeMap<u32, InFlight>) -> Self {
+        let Some(error) = error else {
+            return Self {
+                cause: EndCause::Gateway,
+                suspect: None,
+                is_denial: false,
+                detail: "the gateway is shutting down".to_owned(),
+                remedy: None,
+            };
+        };
+        let denied = error.error().and_then(denied_topic);
+        // The error identifies a message only if it names a subject, or one message is in flight.
+        let suspect = in_flight
+            .iter()
+            .find(|(_, sent)| in_flight.len() == 1 || denied == Some(sent.subject.as_str()));
+        Self {
+            cause: EndCause::of(error),
+            suspect: suspect.map(|(id, _)| *id),
+            is_denial: denied.is_some(),
+            detail: error.to_string(),
+            remedy: error.remedy(),
+        }
+    }
+
+    /// Returns the outcome of the message in flight with this delivery ID. `None` means that it was
+    /// only interrupted: it may have arrived, and the end does not count against it.
+    fn outcome_of(&self, id: u32, may_resend: bool) -> Option<Outcome> {
+        match &self.cause {
+            EndCause::Gateway => None,
+            EndCause::Lost => Some(Outcome::Indeterminate),
+            // These two outcomes make the route resend a message that may have arrived.
+            EndCause::Outage | EndCause::Message(Outcome::Uncertain) if !may_resend => None,
+            EndCause::Outage => Some(Outcome::Unavailable),
+            EndCause::Message(outcome) => match id.cmp(&self.suspect?) {
+                Ordering::Less => None,
+                Ordering::Equal => Some(outcome.clone()),
+                // The broker processed nothing after the message that it denied.
+                Ordering::Greater => Some(Outcome::Unavailable),
+            },
+        }
     }
 }
 
