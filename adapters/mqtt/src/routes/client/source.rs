@@ -10,475 +10,100 @@
 //! | at-most-once | suspends reading briefly, then waits in a bounded backlog, then is dropped |
 //!
 //! An *orphan* is a message that the broker queued for a subscription that no route has any more.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `message` | a message from the broker, and the result of routing it |
+//! | `matching`, `filters` | which routes get a message, and which one gets orphans |
+//! | `route` | what one route does with a message |
+//! | `qos0`, `requesters`, `resync` | its at-most-once backlog, open requests and retained values |
+//! | `retired` | the routes of the configuration before a reload |
 
 mod filters;
+mod matching;
+mod message;
+mod qos0;
+mod requesters;
 mod resync;
+mod retired;
+mod route;
 
 use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 
-use rustc_hash::FxHashMap;
 use tokio::time::Instant;
-use weida_engine::{
-    Ack, AckAction, AckTag, ConnectionState, DropCause, Envelope, Outcome, REMOVED_FILTER, Reason,
-    RetainPolicy, RouteId, SessionRef, SourceHandle, SourceMode, Untrusted, Via,
-};
+use weida_engine::{Ack, AckTag, ConnectionState, Reason, RouteId, SessionRef};
 use weida_net::WakeFilter;
 
-use self::filters::SourceFilters;
-use self::resync::{Forwarding, SourceResync};
+use self::matching::{Match, SubscriptionIndex, orphan_route};
+pub(crate) use self::message::{
+    Disposition, IncomingPublish, Novelty, PublishDefect, RoutingResult,
+};
+use self::qos0::{MAX_BLOCK_EXCLUSIVE, MAX_BLOCK_SHARED};
+use self::retired::RetiredSources;
+use self::route::Arrival;
+pub(crate) use self::route::BrokerRouteSource;
+use super::SubscriptionStatus;
 use super::requests::{BrokerRequests, NEEDS_MQTT_5};
-use super::{OtherSource, SubscriptionStatus, subscription_id};
-use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName, Violation};
-use crate::config::client::{Broker, BrokerSource};
+use crate::codec::{TopicFilter, TopicName};
+use crate::config::client::Broker;
 use crate::remedy::USE_MQTT_5;
-use crate::routes::headers::{HeaderCache, MappedProperties};
-use crate::routes::requester::{RequestRoutes, Requester};
-use crate::routes::topic::{REPLY_MARK, REPLY_PREFIX, TopicCache, VIA};
+use crate::routes::requester::RequestRoutes;
 
-/// The lowest tag of a request. Any other message has the tag that the connection gave it.
-const FIRST_REQUEST_TAG: AckTag = 1 << 63;
-/// The backlog at which an at-most-once message suspends reading: in messages, and as a divisor of
-/// the route's window.
-const BLOCK_THRESHOLD: (usize, usize) = (1024, 4);
-/// The backlog at which an at-most-once message is dropped, in the same units.
-const DROP_THRESHOLD: (usize, usize) = (16_384, 2);
-/// How long at-most-once messages may suspend reading if their route has the connection to itself.
-const MAX_BLOCK_EXCLUSIVE: Duration = Duration::from_secs(1);
-/// How long at-most-once messages may suspend reading if other routes use the connection.
-const MAX_BLOCK_SHARED: Duration = Duration::from_millis(250);
-
-/// The reason why a message from the broker is dead-lettered as it arrives.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum PublishDefect {
-    /// The payload, of this size, was too large to be read.
-    Skipped(usize),
-    /// The packet breaks the protocol's rules.
-    Malformed(Violation),
+/// The sources that have a backlog or expect results. Only these are polled.
+struct ActiveSources {
+    /// In the order in which they became active.
+    indices: Vec<usize>,
+    /// By index.
+    is_active: Vec<bool>,
 }
 
-impl PublishDefect {
-    fn describe(self, max_message_bytes: usize) -> (DropCause, String) {
-        match self {
-            Self::Skipped(bytes) => {
-                let reason = too_large(bytes, max_message_bytes) + " and was not kept";
-                (DropCause::TooLarge, reason)
-            }
-            Self::Malformed(violation) => {
-                let cause = match violation {
-                    Violation::TopicWildcard
-                    | Violation::EmptyTopic
-                    | Violation::TopicAliasRange { .. }
-                    | Violation::TopicAliasUnknown { .. } => DropCause::BadName,
-                    _ => DropCause::BadPayload,
-                };
-                (
-                    cause,
-                    format!("the broker sent an invalid PUBLISH: {violation}"),
-                )
-            }
-        }
-    }
-}
-
-fn too_large(bytes: usize, limit: usize) -> String {
-    format!("the payload of {bytes} bytes exceeds max_message_bytes ({limit})")
-}
-
-/// A message from the broker.
-pub(crate) struct IncomingPublish<'a> {
-    pub(crate) publish: &'a Publish,
-    /// `None` at QoS 0.
-    pub(crate) tag: Option<AckTag>,
-    pub(crate) defect: Option<PublishDefect>,
-    /// The loop markers to restore, if this is the gateway's own message coming back from an MQTT
-    /// 3.1.1 broker, which cannot carry them.
-    pub(crate) via: Option<Via>,
-    pub(crate) novelty: Novelty,
-    /// Whether the RETAIN flag proves that the message is not live.
-    pub(crate) is_stored: bool,
-    pub(crate) now: Instant,
-}
-
-/// What a message from the broker tells the routes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Novelty {
-    /// It was just published.
-    Live,
-    /// It is a value of the retained set that has changed without our noticing.
-    Changed,
-    /// It is a value of the retained set on a topic that was not known.
-    New,
-    /// It is a value of the retained set that may be older than what the routes have forwarded.
-    Uncertain,
-    /// It is a value of the retained set that the routes have already received.
-    Unchanged,
-}
-
-/// How a message is acknowledged. Of the results of several routes, the greatest applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Disposition {
-    /// No route reads the topic.
-    Unmatched,
-    Accepted,
-    Rejected,
-    /// A request without a valid Response Topic.
-    InvalidRequest,
-    /// A request beyond the route's `max_pending_replies`.
-    TooManyRequests,
-    /// Not acknowledged. The broker redelivers it on the next connection.
-    Requeue,
-}
-
-/// The immediate result of routing a message.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct RoutingResult {
-    /// The number of routes that will report a result for the tag.
-    pub(crate) pending: u32,
-    /// The combined result of the routes that have already decided.
-    pub(crate) disposition: Disposition,
-    /// Whether a full route dropped it.
-    pub(crate) dropped: bool,
-}
-
-impl From<Disposition> for RoutingResult {
-    fn from(disposition: Disposition) -> Self {
+impl ActiveSources {
+    fn new(sources: usize) -> Self {
         Self {
-            pending: 0,
-            disposition,
-            dropped: false,
-        }
-    }
-}
-
-/// How a route keeps up with at-most-once messages.
-///
-/// ```text
-/// Flowing -- BLOCK_THRESHOLD --> Blocking -- timeout --> Lagging
-///    ^---------------- backlog is empty -----'--------------'
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Qos0Flow {
-    Flowing,
-    Blocking { until: Instant },
-    Lagging,
-}
-
-/// How far a source of an earlier configuration has returned its messages to the broker.
-///
-/// ```text
-/// No -- reconnect --> Queued -- next poll --> InFlight
-/// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Recall {
-    No,
-    /// The next poll returns the queued messages, before the broker redelivers them.
-    Queued,
-    /// Only messages in flight remain. One that fails needs another reconnect.
-    InFlight,
-}
-
-/// One route that reads the broker.
-pub(crate) struct BrokerRouteSource {
-    config: BrokerSource,
-    handle: SourceHandle,
-    /// Whether this connection subscribes for the route. If another connection to the broker does,
-    /// this one delivers only the messages that its session queued under an earlier configuration.
-    subscribes: bool,
-    /// Whether a message is acknowledged to the broker only after the route has finished with it.
-    defers_acks: bool,
-    filters: SourceFilters,
-    /// See [`OtherSource::moved_filters`].
-    moved_filters: SourceFilters,
-    resync: SourceResync,
-    topics: TopicCache,
-    headers: HeaderCache,
-    flow: Qos0Flow,
-    /// Whether a message was left unacknowledged, because the backlog was full or a recalled
-    /// message failed. All later messages are then left too, so that the broker redelivers them in
-    /// order.
-    overflowed: bool,
-    /// A large message that the route has yet to dead-letter. Reading pauses meanwhile, because the
-    /// way to the store takes several times its size.
-    oversized: Option<AckTag>,
-    recall: Recall,
-    is_active: bool,
-    state: Option<ConnectionState>,
-    requesters: FxHashMap<AckTag, Requester>,
-    next_request: AckTag,
-}
-
-impl BrokerRouteSource {
-    pub(crate) fn new(config: BrokerSource, handle: SourceHandle) -> Self {
-        Self {
-            moved_filters: SourceFilters::new(&[]),
-            filters: SourceFilters::new(&config.filters),
-            resync: SourceResync::new(&config, &handle),
-            config,
-            handle,
-            subscribes: true,
-            defers_acks: false,
-            topics: TopicCache::default(),
-            headers: HeaderCache::default(),
-            flow: Qos0Flow::Flowing,
-            overflowed: false,
-            oversized: None,
-            recall: Recall::No,
-            is_active: false,
-            state: None,
-            requesters: FxHashMap::default(),
-            next_request: FIRST_REQUEST_TAG,
+            indices: Vec::new(),
+            is_active: vec![false; sources],
         }
     }
 
-    /// Creates the source of a route that subscribes on another connection.
-    pub(crate) fn elsewhere(other: OtherSource, handle: SourceHandle) -> Self {
-        Self {
-            subscribes: false,
-            moved_filters: SourceFilters::new(&other.moved_filters),
-            ..Self::new(other.config, handle)
+    fn insert(&mut self, index: usize) {
+        if !self.is_active[index] {
+            self.is_active[index] = true;
+            self.indices.push(index);
         }
     }
 
-    fn set_state(&mut self, state: ConnectionState) {
-        if self.subscribes {
-            self.state = Some(state.clone());
-            self.handle.set_state(state);
-        }
+    fn retain(&mut self, mut stays_active: impl FnMut(usize) -> bool) {
+        self.indices.retain(|&index| {
+            self.is_active[index] = stays_active(index);
+            self.is_active[index]
+        });
     }
-
-    fn backlog_reaches(&self, (messages, divisor): (usize, usize)) -> bool {
-        let bytes = self.handle.settings().window_bytes / divisor;
-        self.handle.backlog() >= messages || self.handle.backlog_bytes() >= bytes
-    }
-
-    fn is_full(&self) -> bool {
-        self.defers_acks && (self.oversized.is_some() || self.handle.is_window_full())
-    }
-
-    fn is_idle(&self) -> bool {
-        self.handle.backlog() == 0 && self.handle.outstanding() == 0
-    }
-
-    /// Returns whether this source's messages must not overtake those of the retired source.
-    fn follows(&self, retired: &Self) -> bool {
-        let route = &self.config.route;
-        retired.recall != Recall::No && route.id == retired.config.route.id && self.defers_acks
-    }
-
-    fn dispatch(
-        &mut self,
-        incoming: &IncomingPublish<'_>,
-        shared: &SourceShared,
-        is_orphan: bool,
-        routed: &mut RoutingResult,
-        request_routes: &mut RequestRoutes,
-    ) {
-        let publish = incoming.publish;
-        let route = &self.config.route;
-        routed.disposition = routed.disposition.max(Disposition::Accepted);
-        if self.resync.forwarding(incoming) == Forwarding::Skip {
-            return;
-        }
-        // In a two-way bridge, the retained message may be a stale copy from the opposite
-        // direction. Only a destination that stores it can check that.
-        let may_be_stale = incoming.is_stored && incoming.novelty == Novelty::Uncertain;
-        if (publish.retain && route.retain == RetainPolicy::NeverForward)
-            || (may_be_stale && self.config.is_two_way && !self.resync.is_mirror())
-        {
-            return self.discard(publish, &Outcome::Filtered);
-        }
-        if route.is_request && publish.properties.message.response_topic.is_some() {
-            if is_orphan {
-                return self.discard(publish, &Outcome::Dropped(DropCause::BadName));
-            }
-            // The first copy may have run. An error reply could overtake its reply.
-            if publish.dup && !route.is_at_least_once(false) {
-                return self.discard(publish, &Outcome::Indeterminate);
-            }
-            let disposition = self.request(incoming, shared, request_routes);
-            routed.disposition = routed.disposition.max(disposition);
-            return;
-        }
-        // A value of the retained set would call the service again at every subscription.
-        if route.is_request && (is_reply(publish) || incoming.novelty != Novelty::Live) {
-            return self.discard(publish, &Outcome::Filtered);
-        }
-        let tag = if self.defers_acks { incoming.tag } else { None };
-        if tag.is_some() {
-            self.overflowed |= self.handle.is_window_full();
-            if self.overflowed {
-                routed.disposition = Disposition::Requeue;
-                return;
-            }
-            routed.pending += 1;
-        } else if self.flow == Qos0Flow::Lagging && self.backlog_reaches(DROP_THRESHOLD) {
-            routed.dropped = true;
-            return self.discard(publish, &Outcome::Dropped(DropCause::QueueFull));
-        }
-        self.push(tag, incoming, shared, is_orphan);
-        if tag.is_none() && self.flow == Qos0Flow::Flowing && self.backlog_reaches(BLOCK_THRESHOLD)
-        {
-            let until = incoming.now + shared.max_block;
-            self.flow = Qos0Flow::Blocking { until };
-        }
-    }
-
-    fn discard(&self, publish: &Publish, outcome: &Outcome) {
-        self.handle.discard(publish.payload.len(), outcome);
-    }
-
-    /// Starts a request. Its PUBLISH is acknowledged at once, because the reply reports the result.
-    fn request(
-        &mut self,
-        incoming: &IncomingPublish<'_>,
-        shared: &SourceShared,
-        routes: &mut RequestRoutes,
-    ) -> Disposition {
-        let publish = incoming.publish;
-        // The gateway does not publish replies to `$` topics, which belong to the broker.
-        let is_allowed = |requester: &Requester| {
-            let topic = requester.response_topic();
-            let route = &self.config.route;
-            let address = topic.as_str();
-            !topic.is_reserved() && route.check_reply_address(address, address).is_ok()
-        };
-        let Some(requester) = Requester::new(publish, routes).filter(is_allowed) else {
-            self.discard(publish, &Outcome::Dropped(DropCause::BadName));
-            return Disposition::InvalidRequest;
-        };
-        if self.requesters.len() + shared.unsent_replies >= self.config.max_pending_replies {
-            self.discard(publish, &Outcome::Dropped(DropCause::QueueFull));
-            return Disposition::TooManyRequests;
-        }
-        self.next_request += 1;
-        self.requesters.insert(self.next_request, requester);
-        self.push(Some(self.next_request), incoming, shared, false);
-        Disposition::Accepted
-    }
-
-    fn push(
-        &mut self,
-        tag: Option<AckTag>,
-        incoming: &IncomingPublish<'_>,
-        shared: &SourceShared,
-        is_orphan: bool,
-    ) {
-        let publish = incoming.publish;
-        let route = &self.config.route;
-        let topic = self.topics.get(&publish.topic);
-        let mut envelope = Envelope::new(topic, publish.payload.clone(), incoming.now);
-        let message = &publish.properties.message;
-        envelope.is_one_way = route.is_request && message.response_topic.is_none();
-        let mapped = MappedProperties {
-            message,
-            qos: publish.qos,
-            is_request: route.is_request && !envelope.is_one_way,
-            retained: publish.retain && route.retain == RetainPolicy::AsPublished,
-            client_headers: &[],
-        };
-        let filled = self.headers.fill(mapped, &mut envelope);
-        envelope.source_mode = if publish.qos == QoS::AtMostOnce || self.config.qos == 0 {
-            SourceMode::Unacknowledged
-        } else {
-            SourceMode::redelivers_if(tag.is_some() && !route.expects_reply(&envelope))
-        };
-        envelope.session = Some(Arc::clone(&shared.session));
-        if let Forwarding::Resent(resent) = self.resync.forwarding(incoming) {
-            resent.mark(&mut envelope);
-        }
-        if let Some(via) = &incoming.via {
-            envelope.via = via.clone();
-        }
-        let bytes = publish.payload.len();
-        let limit = route.max_message_bytes;
-        if let Some(defect) = incoming.defect {
-            let (cause, reason) = defect.describe(limit);
-            self.handle.reject(tag, envelope, cause, reason);
-        } else if bytes > limit {
-            if tag.is_some() && bytes >= self.handle.settings().window_bytes / BLOCK_THRESHOLD.1 {
-                self.oversized = tag;
-            }
-            let reason = too_large(bytes, limit);
-            self.handle
-                .reject(tag, envelope, DropCause::TooLarge, reason);
-        } else if let Err(error) = filled {
-            let cause = DropCause::HeadersTooLarge;
-            self.handle.reject(tag, envelope, cause, error.to_string());
-        } else if is_orphan {
-            let reason = format!(
-                "topic {:?} {REMOVED_FILTER}",
-                Untrusted(publish.topic.as_str())
-            );
-            self.handle
-                .reject(tag, envelope, DropCause::BadName, reason);
-        } else {
-            self.handle.push(tag, envelope);
-        }
-    }
-
-    /// Exchanges one batch with the route. Returns whether anything changed.
-    fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        acks: &mut Vec<Ack>,
-        requests: &mut BrokerRequests,
-        settle: &mut impl FnMut(AckTag, Disposition),
-    ) -> bool {
-        let changed = self.handle.poll_acks(cx, acks).is_ready();
-        for ack in acks.drain(..) {
-            self.oversized.take_if(|tag| *tag == ack.tag);
-            if ack.tag >= FIRST_REQUEST_TAG {
-                if let Some(requester) = self.requesters.remove(&ack.tag) {
-                    requests.reply(requester, &ack.outcome);
-                }
-                continue;
-            }
-            let disposition = match ack.action {
-                AckAction::Acknowledge => Disposition::Accepted,
-                AckAction::Reject => Disposition::Rejected,
-                AckAction::Requeue => Disposition::Requeue,
-            };
-            settle(ack.tag, disposition);
-        }
-        changed
-    }
-}
-
-/// State shared by all sources of a connection.
-struct SourceShared {
-    session: Arc<SessionRef>,
-    max_block: Duration,
-    /// Replies that wait for capacity in the send window. They count as open requests.
-    unsent_replies: usize,
-}
-
-/// Returns whether `publish` is a reply from or to a gateway.
-fn is_reply(publish: &Publish) -> bool {
-    let mut properties = publish.properties.message.user_properties.iter();
-    publish.topic.as_str().starts_with(REPLY_PREFIX)
-        || properties.any(|property| property == (VIA, REPLY_MARK))
 }
 
 /// The routes that read one connection.
 pub(crate) struct BrokerSources {
     /// The routes that subscribe on this connection come first.
     sources: Vec<BrokerRouteSource>,
-    by_subscription: FxHashMap<SubscriptionId, Vec<usize>>,
-    /// The sources that have a backlog or expect results.
-    active: Vec<usize>,
-    /// Sources of an earlier configuration, until their messages have finished.
-    retired: Vec<BrokerRouteSource>,
-    shared: SourceShared,
+    subscriptions: SubscriptionIndex,
+    active: ActiveSources,
+    retired: RetiredSources,
+    session: Arc<SessionRef>,
+    /// How long at-most-once messages may suspend reading.
+    max_block: Duration,
     /// Whether the connection has more than one subscriber, counting each route and the
     /// subscription for replies.
     has_several_subscribers: bool,
+    /// The time until which an active source suspends reading.
     blocked_until: Option<Instant>,
+    /// Whether an active source is full.
     is_full: bool,
     resync_wakeup: WakeFilter,
     is_resync_requested: bool,
+    /// Reused by [`poll`](Self::poll).
     acks: Vec<Ack>,
+    /// Reused by [`dispatch`](Self::dispatch).
     matches: Vec<usize>,
 }
 
@@ -490,24 +115,10 @@ impl BrokerSources {
         replies: Option<&TopicFilter>,
         has_sinks: bool,
     ) -> Self {
-        let mut by_subscription = FxHashMap::<_, Vec<usize>>::default();
-        by_subscription.extend(replies.map(|filter| (subscription_id(filter), Vec::new())));
-        let mut subscribers = by_subscription.len();
-        for (index, source) in sources.iter().enumerate() {
-            if source.subscribes {
-                for id in source.config.filters.iter().map(subscription_id) {
-                    by_subscription.entry(id).or_default().push(index);
-                }
-                subscribers += 1;
-            }
-        }
-        let has_several_subscribers = subscribers > 1;
+        let routes = sources.iter().filter(|source| source.subscribes).count();
+        let has_several_subscribers = routes + replies.iter().count() > 1;
         for source in &mut sources {
-            let at_least_once = source.config.route.is_at_least_once(true);
-            let plan = source.handle.settings().spool;
-            let keeps_messages = at_least_once || (plan.takes_late() && !plan.spills);
-            source.defers_acks =
-                source.config.qos > 0 && (keeps_messages || !has_several_subscribers);
+            source.choose_ack_mode(has_several_subscribers);
         }
         let session = Arc::new(SessionRef {
             adapter: "mqtt",
@@ -523,15 +134,12 @@ impl BrokerSources {
             MAX_BLOCK_EXCLUSIVE
         };
         Self {
+            subscriptions: SubscriptionIndex::new(&sources, replies),
+            active: ActiveSources::new(sources.len()),
             sources,
-            by_subscription,
-            active: Vec::new(),
-            retired: Vec::new(),
-            shared: SourceShared {
-                session,
-                max_block,
-                unsent_replies: 0,
-            },
+            retired: RetiredSources::default(),
+            session,
+            max_block,
             has_several_subscribers,
             blocked_until: None,
             is_full: false,
@@ -551,39 +159,29 @@ impl BrokerSources {
             let mut sources = self.sources.iter();
             match sources.position(|new| new.config.route.id == *id) {
                 Some(index) if unchanged.contains(id) => {
-                    let new = &mut self.sources[index];
-                    new.handle = old.handle;
-                    new.requesters = old.requesters;
-                    new.next_request = old.next_request;
-                    new.is_active = true;
-                    self.active.push(index);
+                    self.sources[index].continue_from(old);
+                    self.active.insert(index);
                 }
-                _ if old.is_idle() => {}
-                _ => self.retired.push(old),
+                Some(_) | None => self.retired.add(old),
             }
         }
     }
 
     /// Prepares for a new connection.
     pub(crate) fn on_connected(&mut self, session_present: bool) {
+        let status = if session_present {
+            SubscriptionStatus::Granted
+        } else {
+            SubscriptionStatus::Pending
+        };
         for source in &mut self.sources {
-            source.overflowed = false;
-            let should_spool =
-                source.defers_acks && (self.has_several_subscribers || !source.subscribes);
-            source.handle.set_spool_when_slow(should_spool);
-            source.filters.reset(if session_present {
-                SubscriptionStatus::Granted
-            } else {
-                SubscriptionStatus::Pending
-            });
+            source.on_connected(self.has_several_subscribers);
+            source.filters.reset(status);
             source.set_state(source.filters.state());
         }
+        // Without the session, the retired sources have the only copies of their messages.
         if session_present {
-            // The broker redelivers these messages, in order, to the current routes.
-            for source in &mut self.retired {
-                source.handle.recall();
-                source.recall = Recall::Queued;
-            }
+            self.retired.recall();
         }
     }
 
@@ -680,136 +278,39 @@ impl BrokerSources {
         self.has_several_subscribers
     }
 
-    /// Finds the routes for one copy of a message, and stores them in `self.matches`.
-    ///
-    /// A broker may send one copy per matching subscription, so a copy goes to the routes that own
-    /// its Subscription Identifiers. If no route has one of these subscriptions any more, the
-    /// broker queued the copy before the routes were edited. It then goes to every route that
-    /// matches the topic, except those that were subscribed at the time and so have their own copy.
-    /// It also goes to a route that now has the same filter in another session.
-    ///
-    /// Returns whether a route skips this copy because it receives another copy for another of its
-    /// filters.
-    fn find_routes(&mut self, publish: &Publish) -> bool {
-        self.matches.clear();
-        let ids = publish.properties.subscription_ids.as_slice();
-        let topic = &publish.topic;
-        let filters = |index: usize| &self.sources[index].filters;
-        let matching = (0..self.sources.len()).filter(|index| filters(*index).matches(topic));
-        let moved = |id: Option<SubscriptionId>| {
-            let sources = self.sources.iter().enumerate();
-            sources.filter_map(move |(index, source)| {
-                let is_match = match id {
-                    Some(id) => source.moved_filters.accepts_copy(id, publish).is_some(),
-                    None => source.moved_filters.matches(topic),
-                };
-                is_match.then_some(index)
-            })
-        };
-        let mut is_duplicate = false;
-        for id in ids {
-            let Some(routes) = self.by_subscription.get(id) else {
-                let has_no_copy = |index: &usize| !filters(*index).has_outlived(*id, topic);
-                self.matches
-                    .extend(matching.clone().filter(has_no_copy).chain(moved(Some(*id))));
-                continue;
-            };
-            for &index in routes {
-                match filters(index).accepts_copy(*id, publish) {
-                    Some(true) => self.matches.push(index),
-                    Some(false) => is_duplicate = true,
-                    None => {}
-                }
-            }
-        }
-        if ids.is_empty() {
-            let subscribes = |index: &usize| self.sources[*index].subscribes;
-            self.matches.extend(matching.clone().filter(subscribes));
-            if self.matches.is_empty() {
-                self.matches.extend(matching.chain(moved(None)));
-            }
-        }
-        if self.matches.len() > 1 {
-            self.matches.sort_unstable();
-            self.matches.dedup();
-        }
-        is_duplicate
-    }
-
-    /// Returns the route that dead-letters orphans. It is the connection's route with the newest
-    /// filter, which is the most likely to have replaced the removed subscription.
-    ///
-    /// An orphan is dead-lettered even if another route now reads its topic. That route has another
-    /// destination, and may have subscribed only after the message was queued.
-    fn orphan_route(&self) -> Option<usize> {
-        let sources = self.sources.iter().enumerate();
-        let candidates = sources.filter(|(_, source)| {
-            let route = &source.config.route;
-            source.defers_acks && route.is_at_least_once(true)
-        });
-        let newest = candidates.min_by_key(|(_, source)| {
-            (
-                source.config.route.is_request,
-                !source.subscribes,
-                source.filters.fewest_outlived(),
-            )
-        });
-        newest.map(|(index, _)| index)
-    }
-
     /// Adds a message to the backlog of every route that reads it.
     pub(crate) fn dispatch(
         &mut self,
         incoming: &IncomingPublish<'_>,
         unsent_replies: usize,
     ) -> RoutingResult {
-        let is_duplicate = self.find_routes(incoming.publish);
-        if is_duplicate && self.matches.is_empty() {
-            return Disposition::Accepted.into();
-        }
-        if self.matches.is_empty() && matches!(incoming.defect, Some(PublishDefect::Malformed(_))) {
-            // Its topic may be unknown, or may have been changed so that it matches no filter.
-            let mut ids = incoming
-                .publish
-                .properties
-                .subscription_ids
-                .as_slice()
-                .iter();
-            match ids.find_map(|id| self.by_subscription.get(id)) {
-                Some(routes) => self.matches.extend(routes),
-                None => self.matches.extend(self.orphan_route()),
-            }
-        }
-        self.shared.unsent_replies = unsent_replies;
-        let mut routed = RoutingResult::from(Disposition::Unmatched);
-        if self.matches.is_empty() && incoming.novelty == Novelty::Unchanged {
-            return Disposition::Accepted.into();
-        }
-        let is_orphan = self.matches.is_empty() && incoming.tag.is_some();
-        if is_orphan && self.is_unused() {
+        let found = self
+            .subscriptions
+            .find_routes(&self.sources, incoming, &mut self.matches);
+        match found {
+            Match::Routes => {}
+            Match::Duplicate => return Disposition::Accepted.into(),
+            // At QoS 0, the broker has not queued the message, so it is no orphan.
+            Match::None if incoming.tag.is_none() => return Disposition::Unmatched.into(),
             // No route reads this connection, so unacknowledged messages block nothing. Leave them
             // at the broker until a route is added.
-            return Disposition::Requeue.into();
+            Match::None if self.is_unused() => return Disposition::Requeue.into(),
+            Match::None => self.matches.extend(orphan_route(&self.sources)),
         }
-        if is_orphan {
-            self.matches.extend(self.orphan_route());
-        }
+        let arrival = Arrival {
+            incoming,
+            is_orphan: found == Match::None,
+            session: &self.session,
+            max_block: self.max_block,
+            unsent_replies,
+        };
+        let mut routed = RoutingResult::from(Disposition::Unmatched);
         let mut request_routes = RequestRoutes::default();
         for &index in &self.matches {
             let source = &mut self.sources[index];
-            source.dispatch(
-                incoming,
-                &self.shared,
-                is_orphan,
-                &mut routed,
-                &mut request_routes,
-            );
-            if !std::mem::replace(&mut source.is_active, true) {
-                self.active.push(index);
-            }
-            if let Qos0Flow::Blocking { until } = source.flow {
-                self.blocked_until.get_or_insert(until);
-            }
+            routed.add(source.dispatch(&arrival, &mut request_routes));
+            self.active.insert(index);
+            self.blocked_until = self.blocked_until.or_else(|| source.blocked_until());
             self.is_full |= source.is_full();
         }
         routed
@@ -824,52 +325,28 @@ impl BrokerSources {
         requests: &mut BrokerRequests,
         mut settle: impl FnMut(AckTag, Disposition),
     ) -> bool {
-        let mut changed = false;
-        self.retired.retain_mut(|source| {
-            let mut is_returned = false;
-            changed |= source.poll(cx, &mut self.acks, requests, &mut |tag, disposition| {
-                is_returned |= disposition == Disposition::Requeue;
-                settle(tag, disposition);
-            });
-            match source.recall {
-                Recall::Queued => source.recall = Recall::InFlight,
-                Recall::InFlight if is_returned => {
-                    for next in self.sources.iter_mut().filter(|next| next.follows(source)) {
-                        next.overflowed = true;
-                        next.handle.recall();
-                    }
-                }
-                Recall::No | Recall::InFlight => {}
-            }
-            !source.is_idle()
-        });
+        let acks = &mut self.acks;
+        let mut changed = self
+            .retired
+            .poll(cx, acks, requests, &mut settle, &mut self.sources);
         self.blocked_until = None;
         self.is_full = false;
-        self.active.retain(|&index| {
+        self.active.retain(|index| {
             let source = &mut self.sources[index];
-            let mut unfinished = self
-                .retired
-                .iter()
-                .filter(|old| old.handle.outstanding() > 0);
-            if !unfinished.any(|old| source.follows(old)) {
-                changed |= source.poll(cx, &mut self.acks, requests, &mut settle);
+            if !self.retired.holds_back(source) {
+                changed |= source.poll(cx, acks, requests, &mut settle);
             }
-            match source.flow {
-                _ if source.handle.backlog() == 0 => source.flow = Qos0Flow::Flowing,
-                Qos0Flow::Blocking { until } if until <= now => source.flow = Qos0Flow::Lagging,
-                Qos0Flow::Blocking { until } => self.blocked_until = Some(until),
-                Qos0Flow::Flowing | Qos0Flow::Lagging => {}
-            }
+            source.update_flow(now);
+            self.blocked_until = source.blocked_until().or(self.blocked_until);
             self.is_full |= source.is_full();
-            source.is_active = !source.is_idle();
-            source.is_active
+            !source.is_idle()
         });
         changed
     }
 
-    /// See [`SourceHandle::report_window`].
+    /// See [`weida_engine::SourceHandle::report_window`].
     pub(crate) fn report_window(&mut self, unacknowledged: usize, window: Option<usize>) {
-        for &index in &self.active {
+        for &index in &self.active.indices {
             let handle = &mut self.sources[index].handle;
             handle.report_window(unacknowledged, window);
         }
@@ -888,25 +365,25 @@ impl BrokerSources {
     /// Returns whether the routes have capacity for the messages that were left at the broker.
     pub(crate) fn can_take_redeliveries(&self) -> bool {
         let mut sources = self.sources.iter();
-        !self.is_unused() && !sources.any(|source| source.overflowed && source.handle.backlog() > 0)
+        !self.is_unused() && sources.all(BrokerRouteSource::can_take_redeliveries)
     }
 
     /// Returns whether no route reads the connection or can dead-letter its backlog, and it awaits no
     /// replies.
     pub(crate) fn is_unused(&self) -> bool {
-        self.by_subscription.is_empty()
+        self.subscriptions.is_empty()
             && !self.sources.iter().any(|source| source.subscribes)
-            && self.orphan_route().is_none()
+            && orphan_route(&self.sources).is_none()
     }
 
     /// Returns whether no message or request is in progress.
     pub(crate) fn is_idle(&self) -> bool {
-        self.active.is_empty() && self.retired.is_empty()
+        self.active.indices.is_empty() && self.retired.is_empty()
     }
 
     /// Returns the names of the routes that hold unacknowledged messages.
     pub(crate) fn waiting_routes(&self) -> String {
-        let sources = self.sources.iter().chain(&self.retired);
+        let sources = self.sources.iter().chain(self.retired.iter());
         let names: Vec<_> = sources
             .filter(|source| source.handle.outstanding() > 0)
             .map(|source| source.config.route.name.as_str())
@@ -918,17 +395,7 @@ impl BrokerSources {
     /// acknowledgements. `None` clears that state.
     pub(crate) fn set_starved(&self, reason: Option<&Reason>) {
         for source in &self.sources {
-            if source.state != Some(ConnectionState::Connected) {
-                continue;
-            }
-            let state = if let Some(reason) = reason
-                && source.handle.outstanding() == 0
-            {
-                ConnectionState::Reconnecting(reason.clone())
-            } else {
-                ConnectionState::Connected
-            };
-            source.handle.set_state(state);
+            source.set_starved(reason);
         }
     }
 }

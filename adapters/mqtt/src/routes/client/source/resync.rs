@@ -5,10 +5,10 @@ use std::task::Context;
 
 use weida_engine::{Resent, ResyncRequests, RetainPolicy, SourceHandle};
 
-use super::{BrokerSources, IncomingPublish};
+use super::BrokerSources;
+use super::message::{IncomingPublish, Novelty};
 use crate::codec::{TopicFilter, TopicName};
 use crate::config::client::BrokerSource;
-use crate::routes::client::Novelty;
 use crate::routes::headers::is_routed;
 
 /// The way in which a message enters a route.
