@@ -14,7 +14,7 @@ use crate::harness::BenchResult;
 /// Connections made before the baseline reading, so that one-time allocations are excluded.
 const WARM_UP: usize = 200;
 /// Time to wait before each reading.
-const SETTLE_TIME: Duration = Duration::from_secs(2);
+pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 type Clients = Vec<(OwnedReadHalf, OwnedWriteHalf)>;
 

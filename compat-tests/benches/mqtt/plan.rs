@@ -14,11 +14,15 @@ type Case = harness::Case<Workload>;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Workload {
     /// From an MQTT client to a weida subscriber. Mosquitto delivers to an MQTT client instead.
-    IntoWeida { qos: u8 },
+    IntoWeida {
+        qos: u8,
+    },
     /// From one MQTT client to others.
     Exchange(Exchange),
     /// One message at a time, from the publisher's write to the subscriber's read.
-    Latency { quantile: f64 },
+    Latency {
+        quantile: f64,
+    },
     /// Eight concurrent clients repeatedly connect and disconnect.
     Connects,
     /// Like `Connects`, but compared with a server that does no MQTT processing.
@@ -27,6 +31,7 @@ pub(crate) enum Workload {
     TokenConnects,
     /// Memory per idle connection with one subscription.
     IdleMemory,
+    IdleTlsMemory,
     /// Additional CPU use of 10 000 idle connections.
     IdleCpu,
     /// One result of the run with 19 000 connections.
@@ -237,6 +242,19 @@ pub(crate) const CASES: &[Case] = &[
         workload: Workload::IdleMemory,
     },
     Case {
+        name: "memory of an idle TLS connection",
+        unit: "KiB",
+        better: Better::Lower,
+        reference: MOSQUITTO,
+        third: None,
+        aim: BenchTarget {
+            ratio: None,
+            of_third: None,
+            at_most: None,
+        },
+        workload: Workload::IdleTlsMemory,
+    },
+    Case {
         name: "additional CPU use of 10 000 idle clients",
         unit: "% of a core",
         better: Better::Lower,
@@ -320,6 +338,7 @@ pub(crate) async fn run(
         }
         Workload::Overload => storm::overloaded_rate(contender, options).await,
         Workload::IdleMemory => idle::memory(contender, clients(options)).await,
+        Workload::IdleTlsMemory => storm::idle_tls_memory(contender, options).await,
         Workload::IdleCpu => {
             idle::cpu_percent(contender, options.window * 3, clients(options)).await
         }

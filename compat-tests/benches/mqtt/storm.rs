@@ -20,10 +20,12 @@ use weida_testkit::{Process, Ready, TestCa, free_address, mosquitto, raw_mqtt};
 
 use super::fleet::raise_open_files;
 use super::harness::{BenchResult, Contender, Options};
+use super::idle::SETTLE_TIME;
 
 const DEVICES: usize = 8000;
 /// A fleet whose slow hashes are all checked before a device gives up.
 const FEW_DEVICES: usize = 200;
+const IDLE_DEVICES: usize = 2000;
 const SMOKE_DEVICES: usize = 3;
 /// How long a device waits for CONNACK, and then until its next attempt.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -126,31 +128,64 @@ pub(crate) async fn overloaded_rate(contender: Contender, options: &Options) -> 
     Ok(back as f64 / time.as_secs_f64())
 }
 
+/// Returns the additional resident memory per idle TLS client in KiB. The clients connect one at a
+/// time, so that the buffers of concurrent handshakes do not count.
+pub(crate) async fn idle_tls_memory(contender: Contender, options: &Options) -> BenchResult<f64> {
+    let (warm_up, measured) = if options.is_smoke {
+        (1, SMOKE_DEVICES)
+    } else {
+        (FEW_DEVICES, IDLE_DEVICES)
+    };
+    let storm = Storm {
+        use_gateway: contender == Contender::Ours,
+        passwords: Passwords::Mosquitto,
+        transport: Transport::Tls,
+        devices: warm_up + measured,
+    };
+    let folder = tempfile::tempdir()?;
+    let (broker, devices) = storm.prepare(folder.path()).await?;
+    let mut connected = Vec::new();
+    let mut before = 0;
+    for device in devices {
+        connected.push(timeout(TIMEOUT, device.log_in()).await?);
+        if connected.len() == warm_up {
+            sleep(SETTLE_TIME).await;
+            before = broker.resident_bytes()?;
+        }
+    }
+    sleep(SETTLE_TIME).await;
+    let grown = broker.resident_bytes()?.saturating_sub(before);
+    Ok(grown as f64 / 1024.0 / measured as f64)
+}
+
 impl Storm {
-    /// Returns the number of devices that have logged in within `limit`, and the time taken.
-    async fn run(&self, limit: Duration) -> BenchResult<(usize, Duration)> {
+    /// Starts the broker in `folder`, and returns it with the devices, which are not connected yet.
+    async fn prepare(&self, folder: &Path) -> BenchResult<(Process, Vec<Device>)> {
         raise_open_files()?;
-        let folder = tempfile::tempdir()?;
-        let logins = self.write_passwords(&folder.path().join("passwd"))?;
+        let logins = self.write_passwords(&folder.join("passwd"))?;
         let authority = TestCa::new()?;
         let address = free_address();
-        let _broker = self
-            .start_broker(folder.path(), address, &authority)
-            .await?;
+        let broker = self.start_broker(folder, address, &authority).await?;
         let tls = (self.transport == Transport::Tls).then_some(connector(&authority)?);
-
-        let started_at = Instant::now();
-        let mut devices = JoinSet::new();
+        let mut devices = Vec::new();
         for (number, login) in (1..).zip(logins.lines()) {
             let (user, password) = login.split_once(':').ok_or("expected NAME:PASSWORD")?;
-            let device = Device {
+            devices.push(Device {
                 from: Ipv4Addr::from_bits(0x7f01_0000 + number),
                 broker: address,
                 tls: tls.clone(),
                 connect: raw_mqtt::connect(user, Some((user, password))),
-            };
-            devices.spawn(device.log_in());
+            });
         }
+        Ok((broker, devices))
+    }
+
+    /// Returns the number of devices that have logged in within `limit`, and the time taken.
+    async fn run(&self, limit: Duration) -> BenchResult<(usize, Duration)> {
+        let folder = tempfile::tempdir()?;
+        let (_broker, devices) = self.prepare(folder.path()).await?;
+        let started_at = Instant::now();
+        let mut devices = JoinSet::from_iter(devices.into_iter().map(Device::log_in));
         let mut connected = Vec::new();
         while let Ok(Some(socket)) = timeout_at(started_at + limit, devices.join_next()).await {
             connected.push(socket?);

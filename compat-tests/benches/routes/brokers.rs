@@ -12,6 +12,7 @@ use super::kafka::{SharedKafka, Topic};
 use super::load::{self, Flow, MAX_UNACKED, Publisher, Sample};
 use super::mosquitto::{self, Mosquitto};
 use super::nats::NatsClient;
+use super::rabbit::{Queue, SharedRabbit};
 use crate::harness::BenchResult;
 
 /// Runs a route in mq-bridge's Rust core. No message passes through Python.
@@ -30,7 +31,15 @@ pub(crate) enum Path {
     /// Like `MqttToStream`, from a Mosquitto that sends each message in a TCP segment of its own.
     NoDelayMqttToStream,
     MqttToKafka,
+    MqttToRabbit,
     KafkaToStream,
+}
+
+/// The brokers that all samples share, because they take long to start.
+#[derive(Default)]
+pub(crate) struct SharedBrokers {
+    kafka: SharedKafka,
+    rabbit: SharedRabbit,
 }
 
 struct Brokers {
@@ -38,10 +47,12 @@ struct Brokers {
     mosquitto: Mosquitto,
     /// Only for the paths from and to Kafka.
     topic: Option<Topic>,
+    /// Only for the path to RabbitMQ.
+    queue: Option<Queue>,
 }
 
 impl Brokers {
-    async fn start(path: Path, kafka: &SharedKafka) -> Self {
+    async fn start(path: Path, shared: &SharedBrokers) -> Self {
         let nats = NatsServer::start(NatsVersion::Current).await;
         let client = NatsClient::connect(nats.port).await.unwrap();
         client.create_stream("S", "S").await.unwrap();
@@ -49,17 +60,30 @@ impl Brokers {
         let settings = format!("max_inflight_messages 1024\nset_tcp_nodelay {no_delay}");
         let mosquitto = mosquitto::start(&settings).await;
         let topic = match path {
-            Path::MqttToKafka | Path::KafkaToStream => Some(kafka.new_topic().await),
+            Path::MqttToKafka | Path::KafkaToStream => Some(shared.kafka.new_topic().await),
             Path::SubjectToSubject
             | Path::MqttToSubject
             | Path::MqttToStream
-            | Path::NoDelayMqttToStream => None,
+            | Path::NoDelayMqttToStream
+            | Path::MqttToRabbit => None,
+        };
+        let queue = if path == Path::MqttToRabbit {
+            Some(shared.rabbit.new_queue().await)
+        } else {
+            None
         };
         Self {
             nats,
             mosquitto,
             topic,
+            queue,
         }
+    }
+
+    /// Returns the URL of RabbitMQ and the name of the queue, or empty strings.
+    fn rabbit(&self) -> (&str, &str) {
+        let queue = self.queue.as_ref();
+        queue.map_or(("", ""), |queue| (&queue.url, &queue.name))
     }
 
     /// Returns the address of Kafka and the name of the topic, or empty strings.
@@ -78,7 +102,9 @@ impl Brokers {
         let mqtt = self.mosquitto.address;
         let (publisher, subject) = match path {
             Path::SubjectToSubject => (Publisher::nats(port, "in").await, "out"),
-            Path::MqttToSubject => (Publisher::mqtt(mqtt, "in", 1).await, "out"),
+            Path::MqttToSubject | Path::MqttToRabbit => {
+                (Publisher::mqtt(mqtt, "in", 1).await, "out")
+            }
             Path::MqttToStream | Path::NoDelayMqttToStream | Path::MqttToKafka => {
                 (Publisher::mqtt(mqtt, "in", 1).await, "S.out")
             }
@@ -87,9 +113,10 @@ impl Brokers {
                 (Publisher::Kafka(client.clone(), name.clone()), "S.out")
             }
         };
-        let subscriber = match &self.topic {
-            Some(topic) if path == Path::MqttToKafka => topic.count(),
-            Some(_) | None => load::subscribe_nats(port, subject).await,
+        let subscriber = match (&self.topic, &self.queue) {
+            (Some(topic), _) if path == Path::MqttToKafka => topic.count(),
+            (_, Some(queue)) => queue.count().await,
+            (_, None) => load::subscribe_nats(port, subject).await,
         };
         let flow = Flow {
             publisher,
@@ -103,17 +130,20 @@ impl Brokers {
 pub(crate) async fn gateway(
     path: Path,
     length: RunLength,
-    kafka: &SharedKafka,
+    shared: &SharedBrokers,
 ) -> BenchResult<Sample> {
-    let brokers = Brokers::start(path, kafka).await;
+    let brokers = Brokers::start(path, shared).await;
     let (kafka, topic) = brokers.kafka();
     let at_kafka = format!(r#"{{ broker = "kafka", topic = "{topic}" }}"#);
+    let (rabbit, queue) = brokers.rabbit();
+    let at_rabbit = format!(r#"{{ broker = "rabbit", queue = "{queue}" }}"#);
     let from = match path {
         Path::KafkaToStream => &at_kafka,
         Path::SubjectToSubject => r#"{ broker = "nats", subject = "in" }"#,
         Path::MqttToSubject
         | Path::MqttToStream
         | Path::NoDelayMqttToStream
+        | Path::MqttToRabbit
         | Path::MqttToKafka => r#"{ broker = "mosquitto", topic = "in", qos = 1 }"#,
     };
     let to = match path {
@@ -123,6 +153,7 @@ delivery = "at-most-once"
 overflow = "drop-newest""#
         }
         Path::MqttToKafka => &at_kafka,
+        Path::MqttToRabbit => &at_rabbit,
         Path::MqttToStream | Path::NoDelayMqttToStream | Path::KafkaToStream => {
             r#"{ broker = "nats", subject = "S.out", expect_stream = "S" }"#
         }
@@ -151,6 +182,9 @@ to = {to}"#
     if brokers.topic.is_some() {
         config += &format!("\n[[broker]]\nname = 'kafka'\nurl = 'kafka://{kafka}'");
     }
+    if brokers.queue.is_some() {
+        config += &format!("\n[[broker]]\nname = 'rabbit'\nprotocol = 'amqp091'\nurl = '{rabbit}'");
+    }
     let gateway = bench_gateway::start(&config).await;
     brokers.measure(&gateway.process, path, length).await
 }
@@ -174,19 +208,19 @@ impl MqBridge {
         &mut self,
         path: Path,
         length: RunLength,
-        kafka: &SharedKafka,
+        shared: &SharedBrokers,
     ) -> BenchResult<Sample> {
         if !self.workers.contains_key(&path) {
             let mut best_rate = 0.0;
             for &workers in self.candidates {
-                let rate = mq_bridge(path, workers, length, kafka).await?.rate;
+                let rate = mq_bridge(path, workers, length, shared).await?.rate;
                 if rate >= best_rate {
                     best_rate = rate;
                     self.workers.insert(path, workers);
                 }
             }
         }
-        mq_bridge(path, *self.workers.get(&path).unwrap_or(&1), length, kafka).await
+        mq_bridge(path, *self.workers.get(&path).unwrap_or(&1), length, shared).await
     }
 }
 
@@ -194,12 +228,13 @@ async fn mq_bridge(
     path: Path,
     workers: u32,
     length: RunLength,
-    kafka: &SharedKafka,
+    shared: &SharedBrokers,
 ) -> BenchResult<Sample> {
-    let brokers = Brokers::start(path, kafka).await;
+    let brokers = Brokers::start(path, shared).await;
     let nats = brokers.nats.url();
     let mqtt = brokers.mosquitto.address;
     let (kafka, topic) = brokers.kafka();
+    let (rabbit, queue) = brokers.rabbit();
     let input = match path {
         Path::KafkaToStream => format!(
             "kafka: {{ url: \"{kafka}\", topic: {topic}, group_id: {topic}, consumer_options: \
@@ -211,6 +246,7 @@ async fn mq_bridge(
         Path::MqttToSubject
         | Path::MqttToStream
         | Path::NoDelayMqttToStream
+        | Path::MqttToRabbit
         | Path::MqttToKafka => format!(
             "mqtt: {{ url: \"tcp://{mqtt}\", topic: in, qos: 1, protocol: v5, client_id: bridge, \
              max_inflight: 1024, queue_capacity: 4096 }}"
@@ -226,6 +262,9 @@ async fn mq_bridge(
             "kafka: {{ url: \"{kafka}\", topic: {topic}, create_topic: false, producer_options: \
              [[acks, all], [enable.idempotence, \"true\"], [compression.type, lz4]] }}"
         ),
+        Path::MqttToRabbit => {
+            format!("amqp: {{ url: \"{rabbit}\", queue: {queue}, no_declare_queue: true }}")
+        }
     };
     let config = format!(
         "batch_size: 512\nconcurrency: {workers}\ninput:\n  {input}\noutput:\n  {output}\n"

@@ -26,6 +26,7 @@ mod listener;
 mod load;
 mod nats;
 mod plan;
+mod rabbit;
 
 use harness::{BenchResult, Options};
 
@@ -33,7 +34,7 @@ fn main() -> BenchResult {
     let options = Options::parse(std::env::args().skip(1))?;
     let runtime = tokio::runtime::Runtime::new()?;
     let mut mq_bridge = brokers::MqBridge::new(options.is_smoke);
-    let kafka = kafka::SharedKafka::default();
+    let shared = brokers::SharedBrokers::default();
     runtime.block_on(harness::run(
         plan::CASES,
         &options,
@@ -43,7 +44,7 @@ fn main() -> BenchResult {
                 contender,
                 options.length(),
                 &mut mq_bridge,
-                &kafka,
+                &shared,
             );
             Box::pin(sample).await
         },

@@ -3,9 +3,8 @@
 use weida_compat_tests::figures::{BenchTarget, Better};
 use weida_testkit::load::RunLength;
 
-use super::brokers::{self, MqBridge, Path};
+use super::brokers::{self, MqBridge, Path, SharedBrokers};
 use super::harness::{Case, Contender};
-use super::kafka::SharedKafka;
 use super::listener;
 use crate::harness::BenchResult;
 
@@ -93,6 +92,12 @@ pub(crate) const CASES: &[Case<Workload>] = &[
         Workload::BrokerToBroker(Path::NoDelayMqttToStream),
     ),
     case(
+        "Mosquitto to RabbitMQ, QoS 1",
+        "mq-bridge",
+        None,
+        Workload::BrokerToBroker(Path::MqttToRabbit),
+    ),
+    case(
         "Mosquitto to Kafka, QoS 1",
         "mq-bridge",
         Some(0.7),
@@ -112,7 +117,7 @@ pub(crate) async fn run(
     contender: Contender,
     length: RunLength,
     mq_bridge: &mut MqBridge,
-    kafka: &SharedKafka,
+    shared: &SharedBrokers,
 ) -> BenchResult<Option<f64>> {
     use Contender::{Ours, Reference, Third};
     let sample = match (workload, contender) {
@@ -123,8 +128,10 @@ pub(crate) async fn run(
         (Workload::ClientToSubject, Reference) => listener::nats_server_to_subject(length).await,
         (Workload::ManyRoutes, Ours) => listener::through_route(1, 999, length).await,
         (Workload::ManyRoutes, Reference) => listener::through_route(1, 0, length).await,
-        (Workload::BrokerToBroker(path), Ours) => brokers::gateway(path, length, kafka).await,
-        (Workload::BrokerToBroker(path), Reference) => mq_bridge.measure(path, length, kafka).await,
+        (Workload::BrokerToBroker(path), Ours) => brokers::gateway(path, length, shared).await,
+        (Workload::BrokerToBroker(path), Reference) => {
+            mq_bridge.measure(path, length, shared).await
+        }
     };
     Ok(Some(sample?.cpu_micros))
 }
