@@ -1,6 +1,6 @@
 //! Generates the README's table of results.
 
-use super::{Better, Figure, Ratio, ReportError, Role, arrival_note, find, format_amount, median};
+use super::{Better, Figure, ReportError, Role, arrival_note, find, format_amount, median};
 
 /// A row of the table.
 pub(super) struct Headline {
@@ -11,7 +11,22 @@ pub(super) struct Headline {
 }
 
 /// The cases whose reference is a program that a user would choose instead, whichever wins.
-pub(super) const HEADLINES: [Headline; 7] = [
+pub(super) const HEADLINES: [Headline; 8] = [
+    Headline {
+        benchmark: "routes",
+        case: "Mosquitto to RabbitMQ, QoS 1",
+        label: "Mosquitto to RabbitMQ, CPU time per message",
+    },
+    Headline {
+        benchmark: "gateway",
+        case: "devices, bridge, 2 000/s: CPU",
+        label: "Bridge 2 000 MQTT messages/s, CPU time per message",
+    },
+    Headline {
+        benchmark: "gateway",
+        case: "devices, bridge, 2 000/s: p50",
+        label: "The same, median latency",
+    },
     Headline {
         benchmark: "gateway",
         case: "devices, listener, 8 000/s: p50",
@@ -20,27 +35,17 @@ pub(super) const HEADLINES: [Headline; 7] = [
     Headline {
         benchmark: "mqtt",
         case: "login storm, Mosquitto's hashes",
-        label: "Log in 8 000 devices at once",
-    },
-    Headline {
-        benchmark: "gateway",
-        case: "devices, bridge: highest rate without loss",
-        label: "Bridge two brokers, highest rate without loss",
-    },
-    Headline {
-        benchmark: "gateway",
-        case: "devices, bridge, 2 000/s: p50",
-        label: "Bridge 2 000 messages/s, median latency",
-    },
-    Headline {
-        benchmark: "routes",
-        case: "Mosquitto to Kafka, QoS 1",
-        label: "Mosquitto to Kafka, CPU time per message",
+        label: "Log in 8 000 devices at once, with Mosquitto's password hashes",
     },
     Headline {
         benchmark: "mqtt",
         case: "19 000 connections: memory",
-        label: "19 000 MQTT clients, memory",
+        label: "19 000 MQTT clients without TLS, memory",
+    },
+    Headline {
+        benchmark: "mqtt",
+        case: "memory of an idle TLS connection",
+        label: "Memory per MQTT client with TLS",
     },
     Headline {
         benchmark: "zmq",
@@ -77,7 +82,7 @@ pub fn readme(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> Result<Stri
 
 fn row(label: &str, figure: &Figure) -> String {
     let samples = &figure.samples;
-    let amount = |values: &[f64]| median(values.to_vec()).map_or_else(String::new, format_amount);
+    let amount = |values: &[f64]| rounded_median(values).map_or_else(String::new, format_rounded);
     let [our_note, reference_note, third_note] = samples.arrived.map(loss_note);
     let baseline = match &figure.third {
         Some(third) if third.is == Role::Baseline && !samples.third.is_empty() => {
@@ -88,7 +93,7 @@ fn row(label: &str, figure: &Figure) -> String {
     let verdict = if is_loss(samples.arrived[0]) {
         "worse (lost messages)".to_owned()
     } else {
-        comparison(figure.ratio(), figure.better)
+        comparison(figure)
     };
     format!(
         "| {label} | {} {}{our_note} | {}: {}{reference_note}{baseline} | {verdict} |\n",
@@ -112,19 +117,38 @@ fn loss_note(arrived: Option<f64>) -> String {
     }
 }
 
-/// Describes a ratio. It is shown only if all rounds have the same winner.
-fn comparison(ratio: Option<Ratio>, better: Better) -> String {
-    match ratio {
-        None => "–".to_owned(),
-        Some(ratio) if ratio.lowest <= 1.0 && ratio.highest >= 1.0 => {
-            "no clear difference".to_owned()
-        }
-        Some(Ratio { median, .. }) => {
-            if (median > 1.0) == (better == Better::Higher) {
-                format!("{median:.2} (better)")
-            } else {
-                format!("{median:.2} (worse)")
-            }
-        }
+/// Describes the ratio of the two figures in a row, if all rounds have the same winner.
+fn comparison(figure: &Figure) -> String {
+    let ours = rounded_median(&figure.samples.ours);
+    let reference = rounded_median(&figure.samples.reference);
+    let (Some(rounds), Some(ours), Some(reference)) = (figure.ratio(), ours, reference) else {
+        return "–".to_owned();
+    };
+    if rounds.lowest <= 1.0 && rounds.highest >= 1.0 {
+        return "no clear difference".to_owned();
     }
+    let ratio = format_rounded(round(ours / reference));
+    if (rounds.median > 1.0) == (figure.better == Better::Higher) {
+        format!("{ratio} (better)")
+    } else {
+        format!("{ratio} (worse)")
+    }
+}
+
+fn rounded_median(values: &[f64]) -> Option<f64> {
+    median(values.to_vec()).map(round)
+}
+
+/// Rounds to three significant digits.
+fn round(value: f64) -> f64 {
+    format!("{value:.2e}").parse().unwrap_or(value)
+}
+
+/// Formats a rounded value with all of its three digits.
+fn format_rounded(value: f64) -> String {
+    if value <= 0.0 || value >= 1.0 {
+        return format_amount(value);
+    }
+    let decimals = (2.0 - value.log10().floor()) as usize;
+    format!("{value:.decimals$}")
 }

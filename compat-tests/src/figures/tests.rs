@@ -193,7 +193,7 @@ fn readme_shows_a_ratio_only_if_all_rounds_have_the_same_winner() {
         (Better::Higher, [84.0, 109.0, 161.0], "no clear difference"),
         (Better::Higher, [101.0, 109.0, 161.0], "1.09 (better)"),
         (Better::Lower, [101.0, 109.0, 161.0], "1.09 (worse)"),
-        (Better::Lower, [65.0, 85.0, 90.0], "0.85 (better)"),
+        (Better::Lower, [65.0, 85.0, 90.0], "0.850 (better)"),
     ] {
         let text = readme(README, &headlines(better, &ours)).unwrap();
         let row = format!(" messages/s | published: 100 | {expected} |\n");
@@ -202,6 +202,33 @@ fn readme_shows_a_ratio_only_if_all_rounds_have_the_same_winner() {
         assert!(text.starts_with("Before\n\n| Workload | This"), "{text}");
         assert!(text.ends_with("|\n\nAfter\n"), "{text}");
         assert!(!text.contains("old"), "{text}");
+    }
+}
+
+#[test]
+fn ratio_in_the_readme_follows_from_the_rounded_figures_of_its_row() {
+    for (ours, reference, row) in [
+        // The median of the rounds' ratios is 0.908.
+        (
+            [7.9, 8.312, 9.2],
+            [10.1, 9.15, 10.12],
+            "| 8.31 messages/s | published: 10.1 | 0.823 (better) |",
+        ),
+        (
+            [0.7804; 3],
+            [9.3; 3],
+            "| 0.780 messages/s | published: 9.30 | 0.0839 (better) |",
+        ),
+        (
+            [12_912_207.0; 3],
+            [4_641_160.0; 3],
+            "| 12 900 000 messages/s | published: 4 640 000 | 2.78 (worse) |",
+        ),
+    ] {
+        let mut results = headlines(Better::Lower, &ours);
+        results[0].1[0].samples.reference = reference.to_vec();
+        let text = readme(README, &results).unwrap();
+        assert!(text.contains(row), "{text}");
     }
 }
 
