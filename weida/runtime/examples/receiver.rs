@@ -20,8 +20,8 @@ pub(crate) async fn run(bind: &str, pem: &str, gateway: &str, print: impl Fn(Str
         let sender = sender.map_or("unknown", |principal| principal.as_str());
         let text = String::from_utf8_lossy(message.payload());
         print(format!("{topic} from {sender}: {text}"));
-        // This fails only if the connection was lost. The gateway then sends the message again.
-        message.ack().await.ok();
+        // `ack().await` would wait a round trip for each message.
+        message.ack_pipelined();
     }
 }
 
