@@ -411,11 +411,8 @@ impl RouteHandle {
         shared.reply_window.send_replace(window);
         // Calls from before a reload may still be open, so a route that is gone stays here.
         if let Some(route) = reply_route {
-            let sends_requests = self.config.request_spec.is_some();
             shared.reply_route.store(Some(Arc::new(ReplyRoute {
                 ends: route.ends.clone(),
-                timeout: sends_requests.then_some(self.config.settings.unresponsive_after),
-                resends: self.config.route.plan.best().resends(),
                 max_bytes: self.config.route.max_message_bytes,
                 transform: self.config.reply_transform.clone(),
             })));

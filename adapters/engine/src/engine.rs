@@ -11,6 +11,7 @@
 //! [`RouteEnds::activate`]. Messages in the route are not touched.
 
 mod ack;
+mod call_limit;
 mod counters;
 mod dedup;
 pub mod guarantee;
@@ -46,6 +47,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::error;
 
 pub use self::ack::{Ack, AckAction, AckTag};
+pub use self::call_limit::{CallLimit, CallResult, OpenCall, TimeoutCause};
 pub use self::counters::{CauseCounts, Counters};
 pub use self::guarantee::{Policy, UnroutableBasis};
 #[cfg(feature = "test-util")]
@@ -316,9 +318,9 @@ impl Engine {
         self.0.filter_version.fetch_add(1, Atomic::Release);
     }
 
-    /// Returns the deliveries and successful replies of the sink while the route
-    /// [forwards replies](RouteSettings::forwards_replies). The receiver must complete each delivery
-    /// that has a reply, so the route's window bounds the channel. Only the first receiver gets any.
+    /// Returns the successful replies of the sink while the route
+    /// [forwards replies](RouteSettings::forwards_replies). The receiver must complete each delivery,
+    /// so the route's window bounds the channel. Only the first receiver gets any.
     #[must_use]
     pub fn calls(&self) -> mpsc::UnboundedReceiver<Call> {
         #[expect(clippy::disallowed_methods, reason = "the window bounds it")]

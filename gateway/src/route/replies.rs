@@ -6,7 +6,6 @@
 //! A spooled reply is released too. So where the source can wait, a [`ReplyWindow`] keeps its backlog
 //! from moving into the spool.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,17 +19,13 @@ use weida_engine::message::reserved::PEER_NAME_HEADER;
 use weida_engine::{AckAction, Completer, Engine, Envelope, Outcome, Reason, Refusal, Reply};
 use weida_expr::ReplyTransform;
 
-/// How often calls are checked for their timeout, and a full window for room.
-const TIMEOUT_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a full window is checked for room.
+const WINDOW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The route that carries the replies of another one.
 #[derive(Debug)]
 pub(super) struct ReplyRoute {
     pub(super) ends: RouteEnds,
-    /// How long a call waits for its reply, unless the sink bounds that itself.
-    pub(super) timeout: Option<Duration>,
-    /// Whether a call that may have run is sent again.
-    pub(super) resends: bool,
     pub(super) max_bytes: usize,
     pub(super) transform: Option<Arc<ReplyTransform>>,
 }
@@ -73,16 +68,15 @@ impl ReplyWindow {
     }
 }
 
-/// Forwards the replies among the `calls` of `caller`, and fails each call that gets none in time.
+/// Forwards the replies to the `calls` of `caller`.
 pub(super) async fn forward(
     caller: &Engine,
     calls: &mut mpsc::UnboundedReceiver<Call>,
     route: &ArcSwapOption<ReplyRoute>,
     mut window: watch::Receiver<Option<ReplyWindow>>,
 ) {
-    let mut unanswered = BTreeMap::<DeliveryId, (Completer, Instant)>::new();
     let mut forwarding = FuturesUnordered::new();
-    let mut checks = interval(TIMEOUT_INTERVAL);
+    let mut checks = interval(WINDOW_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let is_full = window
@@ -93,35 +87,18 @@ pub(super) async fn forward(
         tokio::select! {
             Ok(()) = window.changed() => {}
             call = calls.recv() => {
-                let Some(Call { id, completer, replied }) = call else { return };
+                let Some(Call { id, completer, request, reply }) = call else { return };
                 let Some(route) = route.load_full() else {
                     completer.fail(id, Outcome::Unavailable, "the route of the replies is starting");
                     continue;
                 };
-                if let Some((request, reply)) = replied {
-                    unanswered.remove(&id);
-                    match route.message_for(&request, *reply) {
-                        Ok(message) => forwarding.push(send(route, message, completer, id)),
-                        Err((outcome, reason)) => completer.fail(id, outcome, reason),
-                    }
-                } else if let Some(timeout) = route.timeout {
-                    unanswered.insert(id, (completer, Instant::now() + timeout));
+                match route.message_for(&request, *reply) {
+                    Ok(message) => forwarding.push(send(route, message, completer, id)),
+                    Err((outcome, reason)) => completer.fail(id, outcome, reason),
                 }
             }
             Some(()) = forwarding.next() => {}
-            _ = checks.tick(), if is_full || !unanswered.is_empty() => {
-                let now = Instant::now();
-                let resends = route.load().as_ref().is_none_or(|route| route.resends);
-                let outcome = if resends { Outcome::Uncertain } else { Outcome::Indeterminate };
-                unanswered.retain(|id, (completer, deadline)| {
-                    if *deadline <= now {
-                        let remedy = "Check the responder, or raise the route's `attempt_timeout`.";
-                        let reason = Reason::advised("the destination did not reply in time", remedy);
-                        completer.fail(*id, outcome.clone(), reason);
-                    }
-                    completer.is_pending(*id)
-                });
-            }
+            _ = checks.tick(), if is_full => {}
         }
     }
 }

@@ -14,6 +14,7 @@ pub(crate) const NO_ACKS: &str = "ZeroMQ does not acknowledge or refuse messages
 pub(crate) const ALL_URLS: &str = "ZeroMQ connects to all addresses at once";
 pub(crate) const NO_TCP: &str =
     "a QUIC connection leaves nothing in the kernel, and has its own timers";
+pub(crate) const NO_CALLS: &str = "the destination does not reply to a message";
 pub(crate) const ONE_URL: &str = "a route names one weida peer";
 pub(crate) const NO_LOGIN: &str =
     "a weida peer knows the gateway by its key, and has no login to refuse";

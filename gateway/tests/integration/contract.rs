@@ -5,15 +5,20 @@
 mod kafka;
 
 use crate::common::contract::checks::{
-    bad_message, failover_if_unreachable, lost_connection, outage,
+    bad_message, failover_if_unreachable, lost_connection, one_slow_worker, outage,
 };
-use crate::common::contract::{NO_ACKS, ONE_URL, contract};
+use crate::common::contract::{NO_ACKS, NO_CALLS, ONE_URL, contract};
 
 contract! {
     outage: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq, weida.
     bad_message: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except { zmq: NO_ACKS }.
     lost_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
         zmq: NO_ACKS,
+    }.
+    one_slow_worker: mqtt, amqp091, amqp10, nats, http, weida; except {
+        postgres: NO_CALLS,
+        kafka: NO_CALLS,
+        zmq: "the peer is a PULL socket, and the route times out ZeroMQ requests like those of NATS",
     }.
     failover_if_unreachable: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq; except {
         weida: ONE_URL,

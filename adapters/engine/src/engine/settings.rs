@@ -71,6 +71,9 @@ pub struct RouteSettings {
     pub tick_period: Option<Duration>,
     /// Whether the destination's replies continue as messages. See [`Engine::calls`](super::Engine::calls).
     pub forwards_replies: bool,
+    /// How long the route waits for each of those replies, unless the sink bounds that itself. The
+    /// number of open calls then follows a [`CallLimit`](super::CallLimit).
+    pub reply_timeout: Option<Duration>,
     /// Which messages keep their order.
     pub ordering: Ordering,
     /// How long a one-way message may wait. Time does not count while the destination is
@@ -127,6 +130,7 @@ impl Default for RouteSettings {
             acks_in_order: false,
             tick_period: None,
             forwards_replies: false,
+            reply_timeout: None,
             ordering: Ordering::None,
             timeout: None,
             unresponsive_after: Duration::from_secs(2),

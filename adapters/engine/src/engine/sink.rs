@@ -32,7 +32,7 @@ pub struct Delivery {
     pub key: u64,
     /// How many earlier attempts may have reached the destination.
     pub attempt: u32,
-    /// When the message times out or expires.
+    /// When the message times out or expires, or the route stops waiting for its reply.
     pub deadline: Option<Instant>,
 }
 
@@ -45,15 +45,17 @@ impl Delivery {
     }
 }
 
-/// A step of a delivery whose reply continues as a message. See [`Engine::calls`](super::Engine::calls).
+/// A delivery whose reply continues as a message. See [`Engine::calls`](super::Engine::calls).
 #[derive(Debug)]
 pub struct Call {
     /// The delivery, which is still pending.
     pub id: DeliveryId,
     /// Completes the delivery.
     pub completer: Completer,
-    /// The message and its successful reply, or `None` if the sink has only just taken the message.
-    pub replied: Option<(Arc<Envelope>, Box<Reply>)>,
+    /// The message.
+    pub request: Arc<Envelope>,
+    /// Its successful reply.
+    pub reply: Box<Reply>,
 }
 
 /// Receives a route's messages and reports their outcomes.
@@ -69,8 +71,8 @@ pub struct Call {
 ///
 /// The route sends several messages of one key at once. To keep them in order, a sink sends them as
 /// received, and when it fails one it also fails the later ones of that key that it has not sent.
-/// The route does not time out a delivery, so it never sends a second copy while the sink holds the
-/// first.
+/// Unless it waits for a reply, the route does not time out a delivery, so it never sends a second
+/// copy while the sink holds the first.
 ///
 /// Dropping the handle makes all outstanding deliveries indeterminate.
 #[derive(Debug)]
@@ -102,14 +104,7 @@ impl SinkHandle {
         out: &mut Vec<Delivery>,
         max: usize,
     ) -> Poll<Option<usize>> {
-        let before = out.len();
-        let polled = self.completer.ends.poll_take(cx, out, max);
-        if self.forwards_replies() {
-            for delivery in &out[before..] {
-                self.report_call(delivery.id, None);
-            }
-        }
-        polled
+        self.completer.ends.poll_take(cx, out, max)
     }
 
     /// Waits until [`poll_recv_many`](Self::poll_recv_many) is ready.
@@ -163,6 +158,13 @@ impl Completer {
         self.ends.0.settings.forwards_replies
     }
 
+    /// Returns when the route stops waiting for the reply to a delivery that no caller waits for. The
+    /// request should expire at the destination then, or it would run in addition to its next copy.
+    #[must_use]
+    pub fn resends_at(&self, delivery: &Delivery) -> Option<Instant> {
+        self.ends.0.settings.reply_timeout.and(delivery.deadline)
+    }
+
     fn complete_one(
         &self,
         shared: &mut Shared,
@@ -174,8 +176,8 @@ impl Completer {
         let outcome = match outcome {
             Outcome::Reply(reply) if self.forwards_replies() => match reply.failure {
                 None => {
-                    if let Some(request) = shared.core.mark_answered(id) {
-                        self.report_call(id, Some((request, reply)));
+                    if let Some(request) = shared.core.mark_answered(id, now) {
+                        self.report_call(id, request, reply);
                     }
                     return;
                 }
@@ -190,14 +192,15 @@ impl Completer {
         shared.core.complete(id, outcome, reason, now);
     }
 
-    fn report_call(&self, id: DeliveryId, replied: Option<(Arc<Envelope>, Box<Reply>)>) {
+    fn report_call(&self, id: DeliveryId, request: Arc<Envelope>, reply: Box<Reply>) {
         if let Some(calls) = self.ends.engine().0.calls.get() {
             let completer = self.clone();
             // The receiver ends only with the route.
             let _: Result<(), _> = calls.send(Call {
                 id,
                 completer,
-                replied,
+                request,
+                reply,
             });
         }
     }

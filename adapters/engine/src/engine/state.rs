@@ -31,6 +31,7 @@ mod memory;
 mod order;
 mod read;
 mod reject;
+mod replies;
 mod report;
 mod retry;
 mod room;
@@ -60,6 +61,7 @@ use self::keys::{Keys, Queue};
 use self::memory::{Entries, OpenRequests};
 use self::order::{Confirmation, SendLists, SendOrder};
 use self::read::RetryBudget;
+use self::replies::PendingReplies;
 use self::report::Reports;
 use self::rows::StoreCalls;
 use self::sender::{Sender, key_of};
@@ -141,6 +143,7 @@ pub(crate) struct RouteCore {
     until_resume: Queue,
     keys: Keys,
     window: SendWindow,
+    replies: PendingReplies,
     send_lists: SendLists,
 
     evidence: RouteEvidence,
@@ -432,6 +435,7 @@ impl RouteCore {
             until_resume: Queue::default(),
             keys: Keys::default(),
             window: SendWindow::default(),
+            replies: PendingReplies::default(),
             send_lists: SendLists::default(),
             evidence: RouteEvidence::default(),
             newest_delivered: 0,

@@ -1,6 +1,7 @@
 //! Tests of the engine through its handles, in virtual time.
 
 mod backlog;
+mod calls;
 mod defaults;
 mod failures;
 mod limits;

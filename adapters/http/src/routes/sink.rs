@@ -1,4 +1,6 @@
 //! The task of a route: takes its messages and keeps up to `max_connections` requests in flight.
+//!
+//! After timeouts, a [`CallLimit`] lowers that number for one-way messages.
 
 pub(crate) mod influx;
 mod outbox;
@@ -12,8 +14,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
-use weida_engine::engine::Ordering;
+use weida_engine::engine::{CallLimit, Ordering};
 use weida_engine::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, Retry,
@@ -108,6 +111,7 @@ pub(crate) struct RouteSink {
     handle: SinkHandle,
     encoder: Arc<RequestEncoder>,
     outbox: Outbox,
+    calls: Arc<Mutex<CallLimit>>,
     /// The end of the pause that the server has asked for.
     paused_until: Option<Instant>,
     /// Why the sink stops. It then only waits for the requests in flight.
@@ -131,6 +135,7 @@ impl RouteSink {
             handle,
             encoder: Arc::new(encoder),
             outbox: Outbox::new(is_ordered, config.batch.as_ref()),
+            calls: Arc::default(),
             paused_until: None,
             stopping: None,
         }
@@ -150,7 +155,9 @@ impl RouteSink {
             completer: self.handle.completer(),
             in_flight: link.status.broker().in_flight().clone(),
             is_ordered: self.outbox.is_ordered,
+            calls: Arc::clone(&self.calls),
         };
+        let route = &sender.encoder.route;
         self.handle.set_state(ConnectionState::Connected);
         let mut requests = FuturesUnordered::new();
         let mut received = Vec::new();
@@ -169,9 +176,13 @@ impl RouteSink {
             let is_sending = self.stopping.is_none() && self.paused_until.is_none();
             let mut wake_at = self.paused_until;
             while is_sending && requests.len() < max_requests {
-                match self.outbox.pop(now) {
+                let may_call = self.calls.lock().room() > 0;
+                let may_send =
+                    |message: &Delivery| may_call || route.expects_reply(&message.envelope);
+                match self.outbox.pop(may_send, now) {
                     NextRequest::Ready(batch) => {
-                        requests.push(sender.send(batch));
+                        let call = sender.start_call(&batch.messages);
+                        requests.push(sender.send(batch, call));
                         continue;
                     }
                     NextRequest::At(due) => wake_at = Some(due),
@@ -179,11 +190,13 @@ impl RouteSink {
                 }
                 break;
             }
-            let room = if is_sending {
-                self.outbox.room(max_requests - requests.len())
-            } else {
-                0
-            };
+            let mut free_requests = max_requests - requests.len();
+            if !is_sending {
+                free_requests = 0;
+            } else if !route.is_request {
+                free_requests = free_requests.min(self.calls.lock().room());
+            }
+            let room = self.outbox.room(free_requests);
             tokio::select! {
                 biased;
                 Some(sent) = requests.next() => {

@@ -259,6 +259,31 @@ async fn hanging_server_causes_retries_and_no_dead_letter() {
 }
 
 #[tokio::test]
+async fn timeouts_halve_the_open_requests_and_successes_restore_them() {
+    let broker = "url = 'http://ADDRESS'\nhttp.max_connections = 5";
+    let mut hook = Webhook::with_broker(broker, "").await;
+    let topics = (0..40).map(|number| message(&number.to_string(), "1"));
+    hook.send_all(topics).await;
+    let mut unanswered = Vec::new();
+    for _ in 0..5 {
+        unanswered.push(hook.next().await);
+    }
+    skip_time(Duration::from_secs(30)).await;
+    let halved = [hook.next().await, hook.next().await];
+    hook.assert_silent().await;
+    halved
+        .into_iter()
+        .for_each(|request| request.respond("200"));
+    for _ in 0..10 {
+        hook.next().await.respond("200");
+    }
+    for _ in 0..5 {
+        unanswered.push(hook.next().await);
+    }
+    hook.assert_silent().await;
+}
+
+#[tokio::test]
 async fn at_most_once_message_is_not_sent_again_after_a_timeout() {
     let mut hook = Webhook::start("").await;
     let mut first = message("t", "1");

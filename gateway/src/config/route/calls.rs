@@ -116,8 +116,7 @@ pub(super) fn request_spec(spec: &RouteSpec) -> RouteSpec {
         ack_on: AckOn::Reply,
         // The sink reports a request whose fate it does not know, and the route sends it again.
         request_delivery: DeliveryClass::AtMostOnce,
-        // The route's own timeout must come first, because the sink's counts as a lost connection.
-        timeout: Some(spec.settings.unresponsive_after * 2),
+        timeout: spec.settings.reply_timeout,
         ..spec.route.clone()
     };
     RouteSpec {

@@ -126,6 +126,7 @@ impl RouteDraft {
             acks_in_order: self.source.origin.acks_in_order,
             tick_period: self.source.origin.flow.tick_period(),
             forwards_replies: options.reply.to.is_some(),
+            reply_timeout: self.sends_requests.then(|| self.attempt_timeout()),
             ordering: options.ordering,
             timeout: one_way.timeout(),
             unresponsive_after: self.attempt_timeout(),

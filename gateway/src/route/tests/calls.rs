@@ -256,8 +256,12 @@ impl World {
             !self.has_timer || self.open_calls.len() <= 1,
             "ticks overlap"
         );
-        // A sink would give up a slow call at its deadline.
-        assert!(self.open_calls.iter().all(|call| call.deadline.is_none()));
+        // A sink gives up a call at its deadline, so the period must not be that.
+        if self.has_timer
+            && let Some(call) = self.open_calls.first()
+        {
+            assert!(call.deadline > Some(call.envelope.received_at + 2 * PERIOD));
+        }
         if self.states[0] == State::Silent {
             return;
         }

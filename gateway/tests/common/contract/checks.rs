@@ -175,6 +175,25 @@ pub(crate) async fn lost_connection(peer: &dyn Peer) {
     assert_eq!(server.script.received(Answer::HangUp), ["a2"]);
 }
 
+/// A server with one worker gets through a backlog. It can answer ten calls within the timeout, and
+/// also runs those that have timed out.
+pub(crate) async fn one_slow_worker(peer: &dyn Peer) {
+    let (server, mut gateway) = start(peer).await;
+    let time_per_call = Duration::from_millis(20);
+    server.script.set_time_per_call(time_per_call).await;
+    let url = peer.url(&server.address.to_string(), false);
+    let (route_keys, broker_keys) = peer.call_keys(&url, "200ms");
+    let config = gateway.config().replace(&peer.route_keys(&url), &route_keys);
+    gateway.set_config(&format!("{config}\n{broker_keys}"));
+    let result = gateway.reload().await;
+    assert!(matches!(result, ReloadResult::Applied { .. }), "{result:?}");
+
+    let backlog = Vec::from_iter(('a'..='z').chain('A'..='Z').map(String::from));
+    gateway.send(&Vec::from_iter(backlog.iter().map(String::as_str)));
+    let is_delivered = || gateway.counters().delivered == backlog.len() as u64;
+    gateway.wait_for("the backlog", is_delivered).await;
+}
+
 /// Makes the kernel drop or accept the packets for `socket`. None has the highest time to live.
 #[cfg(target_os = "linux")]
 fn set_dropping(socket: &Socket, is_dropping: bool) {

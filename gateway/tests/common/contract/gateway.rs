@@ -150,10 +150,10 @@ impl InProcessGateway {
     }
 
     /// Passes messages to the route. The first letter of a payload is its topic.
-    pub(crate) fn send(&mut self, payloads: &[&'static str]) {
+    pub(crate) fn send(&mut self, payloads: &[&str]) {
         for &payload in payloads {
             let topic = Topic::new(&MQTT, &payload[..1]);
-            let mut envelope = Envelope::new(topic, payload.into(), Instant::now());
+            let mut envelope = Envelope::new(topic, payload.to_owned().into(), Instant::now());
             envelope.source_mode = SourceMode::Redelivers;
             self.source.push(Some(0), envelope);
         }

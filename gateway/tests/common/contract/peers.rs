@@ -43,6 +43,12 @@ pub(crate) trait Peer: Sync {
     /// Returns the route's `to`, and any other keys that it needs.
     fn route_keys(&self, url: &str) -> String;
 
+    /// Like [`route_keys`](Self::route_keys), for a route that calls the peer and waits `timeout`
+    /// for each reply. The second text has further keys for the broker.
+    fn call_keys(&self, url: &str, timeout: &str) -> (String, String) {
+        (with_replies(&self.route_keys(url), timeout), String::new())
+    }
+
     /// Returns whether the adapter ignores `reconnect` after every refused connection.
     fn retries_refusals_slowly(&self) -> bool {
         false
@@ -57,6 +63,11 @@ pub(crate) trait Peer: Sync {
     fn linger(&self) -> Duration {
         Duration::ZERO
     }
+}
+
+/// Adds the keys that make a route with this `to` wait for replies.
+fn with_replies(to: &str, timeout: &str) -> String {
+    format!("{to}\nreply.to.weida = '/replies'\nattempt_timeout = '{timeout}'")
 }
 
 trait Io: AsyncRead + AsyncWrite + Send + Unpin {}

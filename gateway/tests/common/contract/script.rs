@@ -1,6 +1,7 @@
 //! What a scripted peer does and what it has received, in terms that no protocol owns.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use socket2::Socket;
@@ -45,6 +46,8 @@ type Rule = Box<dyn FnMut(&str) -> Answer + Send>;
 #[derive(Clone, Default)]
 pub(crate) struct Script {
     state: Arc<Mutex<State>>,
+    /// How long the peer's one worker needs for a call, and the queue in front of that worker.
+    worker: Arc<tokio::sync::Mutex<Duration>>,
     pub(crate) tls: Option<TlsAcceptor>,
     /// The length of the request that precedes the TLS handshake, and its answer.
     pub(crate) tls_request: (usize, &'static [u8]),
@@ -69,6 +72,10 @@ impl Script {
     /// Sets the answer to each further payload. The default is to accept it.
     pub(crate) fn answer_with(&self, rule: impl FnMut(&str) -> Answer + Send + 'static) {
         self.state.lock().rule = Some(Box::new(rule));
+    }
+
+    pub(crate) async fn set_time_per_call(&self, time: Duration) {
+        *self.worker.lock().await = time;
     }
 
     /// Sets the response to further valid logins, and closes the open connections.
@@ -130,6 +137,14 @@ impl Script {
         let answer = rule.map_or(Answer::Accept, |rule| rule(payload));
         state.received.push((payload.to_owned(), answer));
         answer
+    }
+
+    /// Waits until the worker has run this call, after all earlier ones.
+    pub(crate) async fn work(&self) {
+        let time = self.worker.lock().await;
+        if !time.is_zero() {
+            tokio::time::sleep(*time).await;
+        }
     }
 
     pub(crate) fn on_connect(&self, socket: &Arc<Socket>) {

@@ -5,7 +5,7 @@
 
 use crate::alone::leaks::renames_leak_nothing;
 use crate::common::contract::checks::*;
-use crate::common::contract::{ALL_URLS, NO_ACKS, NO_LOGIN, NO_TCP, ONE_URL, contract};
+use crate::common::contract::{ALL_URLS, NO_ACKS, NO_CALLS, NO_LOGIN, NO_TCP, ONE_URL, contract};
 
 contract! {
     outage: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq, weida.
@@ -23,6 +23,11 @@ contract! {
     }.
     lost_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
         zmq: NO_ACKS,
+    }.
+    one_slow_worker: mqtt, amqp091, amqp10, nats, http, weida; except {
+        postgres: NO_CALLS,
+        kafka: NO_CALLS,
+        zmq: "the peer is a PULL socket, and the route times out ZeroMQ requests like those of NATS",
     }.
     dead_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq; except {
         weida: NO_TCP,

@@ -30,6 +30,13 @@ pub(super) const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
 /// Ten years. RabbitMQ closes the channel if `expiration` is longer.
 const MAX_EXPIRATION_MILLIS: u128 = 315_360_000_000;
 
+/// Returns the `expiration` property of a message that expires `at`.
+pub(super) fn expiration(at: Instant, now: Instant) -> Option<Box<str>> {
+    // With 0, the message would expire unless a consumer is ready immediately.
+    let remaining = at.saturating_duration_since(now).as_millis().max(1);
+    (remaining <= MAX_EXPIRATION_MILLIS).then(|| remaining.to_string().into())
+}
+
 /// Maps an incoming message's properties into an envelope.
 pub(super) struct PropertyMapper<'a> {
     pub(super) message: &'a ReceivedMessage,
@@ -241,11 +248,7 @@ impl PropertyBuilder {
             // A dead letter must stay until an operator has seen it.
             properties.expiration = None;
         } else if properties.expiration.is_none() {
-            properties.expiration = envelope.expires_at.and_then(|at| {
-                // With 0, the message would expire unless a consumer is ready immediately.
-                let remaining = at.saturating_duration_since(now).as_millis().max(1);
-                (remaining <= MAX_EXPIRATION_MILLIS).then(|| remaining.to_string().into())
-            });
+            properties.expiration = envelope.expires_at.and_then(|at| expiration(at, now));
         }
         add_gateway_headers(envelope, |name, value| {
             properties.headers.push((name.into(), value.into()));

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::keys::{Keys, Queue};
+use super::replies::PendingReplies;
 use super::report::Reports;
 use super::turns::Turns;
 use super::{Entry, Phase, RouteCore, Row, State};
 use crate::engine::ack::{Ack, AckAction};
+use crate::engine::call_limit::{CallResult, TimeoutCause};
 use crate::engine::sink::DeliveryId;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
@@ -112,10 +114,11 @@ impl RouteCore {
     }
 
     /// Records the first reply to a [pending](Self::is_pending) delivery, and returns its message.
-    pub(crate) fn mark_answered(&mut self, id: DeliveryId) -> Option<Arc<Envelope>> {
+    pub(crate) fn mark_answered(&mut self, id: DeliveryId, now: Instant) -> Option<Arc<Envelope>> {
         if !self.awaits_sink(id) {
             return None;
         }
+        self.replies.end(id, CallResult::Succeeded, now);
         let entry = &mut self.entries[id.index];
         entry.is_answered = true;
         Some(Arc::clone(&entry.envelope))
@@ -152,6 +155,37 @@ impl RouteCore {
 
     /// Handles the sink's outcome for a delivery.
     pub(crate) fn complete(
+        &mut self,
+        id: DeliveryId,
+        outcome: Outcome,
+        reason: Option<Reason>,
+        now: Instant,
+    ) {
+        // A sink gives up a call at the same deadline, and reports that like a lost connection.
+        self.time_out_calls(now);
+        self.complete_if_pending(id, outcome, reason, now);
+    }
+
+    /// Fails the calls that have got no reply in time.
+    pub(super) fn time_out_calls(&mut self, now: Instant) {
+        while let Some((id, cause)) = self.replies.pop_overdue(now) {
+            let outcome = match cause {
+                _ if !self.entries[id.index].guarantee.resends() => Outcome::Indeterminate,
+                TimeoutCause::SlowCall => Outcome::Uncertain,
+                // This is no evidence against the message, although the call may have run.
+                TimeoutCause::Overload => {
+                    self.count_attempt(id);
+                    Outcome::Unavailable
+                }
+            };
+            let remedy =
+                cause.remedy("Check the responder, or raise the route's `attempt_timeout`.");
+            let reason = Reason::advised("the destination did not reply in time", remedy);
+            self.complete_if_pending(id, outcome, Some(reason), now);
+        }
+    }
+
+    fn complete_if_pending(
         &mut self,
         id: DeliveryId,
         mut outcome: Outcome,
@@ -221,6 +255,10 @@ impl RouteCore {
         else {
             return;
         };
+        if matches!(class, OutcomeClass::Uncertain | OutcomeClass::Rejected(_)) {
+            let id = DeliveryId { serial, index };
+            self.replies.end(id, CallResult::Refused, now);
+        }
         self.leave_sink(index, class == OutcomeClass::Delivered, now);
         let entry = &mut self.entries[index];
         self.attempt_time.record(entry.sent_at.unwrap_or(now), now);
@@ -314,11 +352,15 @@ impl RouteCore {
         self.send_lists.unlink(index, &mut self.entries);
         let entry = &mut self.entries[index];
         let State::InFlight {
-            epoch, dedup_id, ..
+            serial,
+            epoch,
+            dedup_id,
         } = std::mem::replace(&mut entry.state, State::Queued)
         else {
             return;
         };
+        let id = DeliveryId { serial, index };
+        self.replies.end(id, CallResult::Unanswered, now);
         entry.is_answered = false;
         let was_exempt = std::mem::take(&mut entry.is_exempt_from_limits);
         let exempt_size = was_exempt.then_some(entry.size);
@@ -413,6 +455,7 @@ impl RouteCore {
         self.send_lists.clear();
         self.dead_letters.clear();
         self.window.clear();
+        self.replies = PendingReplies::default();
         self.halted = false;
         if let Some(dedup) = &mut self.dedup {
             dedup.forget_in_flight();

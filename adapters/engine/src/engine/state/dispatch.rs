@@ -77,6 +77,7 @@ impl RouteCore {
             self.settings.max_in_flight
         };
         self.window.is_open(max_in_flight)
+            && self.replies.has_room()
             && !self.halted
             && self.controls.hold.is_none()
             && !self.controls.awaits_replies
@@ -256,13 +257,18 @@ impl RouteCore {
             Arc::make_mut(&mut envelope).prior_guarantee = prior;
         }
         // A tick expires only while it waits. Its call may take longer than the period.
-        let deadline = if self.settings.is_tick(&envelope) {
+        let mut deadline = if self.settings.is_tick(&envelope) {
             entry.envelope.deadline()
         } else {
             entry.deadline()
         };
+        let id = DeliveryId { serial, index };
+        if let Some(timeout) = self.settings.reply_timeout {
+            let reply_by = self.replies.start(id, timeout, now);
+            deadline = Some(deadline.map_or(reply_by, |at| at.min(reply_by)));
+        }
         Delivery {
-            id: DeliveryId { serial, index },
+            id,
             envelope,
             key: entry.key,
             attempt: entry.attempts,

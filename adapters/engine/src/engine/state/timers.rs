@@ -93,6 +93,7 @@ impl RouteCore {
             self.next_tick,
             self.keys.timers.first().map(|(at, _)| *at),
             self.throttle.wait_until(now),
+            self.replies.poll_timeout(),
             self.reports.held.first_key_value().map(|((at, _), _)| *at),
             self.calls.poll_timeout(),
             self.dead_letters.poll_timeout(),
@@ -102,6 +103,7 @@ impl RouteCore {
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         self.advance_clock(now);
+        self.time_out_calls(now);
         while let Some(&(at, key)) = self.keys.timers.first()
             && at <= now
         {

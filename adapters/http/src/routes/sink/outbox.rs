@@ -69,14 +69,15 @@ impl Outbox {
     }
 
     /// Takes the oldest message that can be sent, with the later ones that fit into its request.
-    pub(super) fn pop(&mut self, now: Instant) -> NextRequest {
+    pub(super) fn pop(&mut self, may_send: impl Fn(&Delivery) -> bool, now: Instant) -> NextRequest {
         self.skipped.clear();
         self.selected.clear();
         // One byte for each separator, and one for the end of an array.
         let mut bytes = 1;
         let mut is_full = false;
         for (index, (delivery, target)) in self.queue.iter().enumerate() {
-            if self.busy.contains(&delivery.key) || self.skipped.contains(&delivery.key) {
+            let is_behind = self.busy.contains(&delivery.key) || self.skipped.contains(&delivery.key);
+            if is_behind || !may_send(delivery) {
                 continue;
             }
             let first = self.selected.first().map(|first| &self.queue[*first].1);

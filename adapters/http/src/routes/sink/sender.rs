@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use http::{StatusCode, Uri};
+use parking_lot::Mutex;
 use rustc_hash::FxHashSet;
 use tokio::time::{Instant, timeout_at};
+use weida_engine::engine::{CallLimit, CallResult, OpenCall};
 use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::REQUEST_FIELDS;
 use weida_engine::metrics::Gauge;
@@ -42,6 +44,8 @@ pub(super) struct Failure {
     pub(super) reason: Reason,
     /// Whether the server may have the messages although `outcome` is `Unavailable`.
     may_have_arrived: bool,
+    /// Whether the gateway or a proxy has stopped waiting for the response.
+    has_timed_out: bool,
     /// How long the server wants no requests.
     pub(super) pause: Option<Duration>,
     /// Set if the server cannot be reached.
@@ -54,6 +58,7 @@ impl Failure {
             outcome,
             reason: reason.to_string().into(),
             may_have_arrived: false,
+            has_timed_out: false,
             pause: None,
             disconnect: None,
         })
@@ -133,12 +138,39 @@ pub(super) struct Sender {
     pub(super) completer: Completer,
     pub(super) in_flight: Gauge,
     pub(super) is_ordered: bool,
+    pub(super) calls: Arc<Mutex<CallLimit>>,
 }
 
 impl Sender {
+    /// Counts the request for `messages` as an open call, unless its sender waits for the response.
+    pub(super) fn start_call(&self, messages: &[Delivery]) -> Option<OpenCall> {
+        if self.encoder.route.expects_reply(&messages[0].envelope) {
+            return None;
+        }
+        let timeout = self.client.server.request_timeout;
+        Some(self.calls.lock().start(timeout, Instant::now()))
+    }
+
+    /// Ends a call. If it has timed out, adds the remedy to its `failure`.
+    fn end_call(&self, call: OpenCall, failure: Option<&mut Box<Failure>>) {
+        let mut calls = self.calls.lock();
+        let result = match failure {
+            None => CallResult::Succeeded,
+            Some(failure) if failure.has_timed_out => {
+                let cause = calls.time_out(call);
+                let remedy = cause.remedy("Speed up the server, or raise `http.request_timeout`.");
+                failure.reason = std::mem::take(&mut failure.reason).or_remedy(Some(remedy));
+                return;
+            }
+            Some(failure) if failure.is_outage() => CallResult::Unanswered,
+            Some(_) => CallResult::Refused,
+        };
+        calls.end(call, result, Instant::now());
+    }
+
     /// Sends a batch. If a message may be the cause of its failure, sends its halves in turn, until
-    /// the failing messages are alone.
-    pub(super) async fn send(&self, batch: Batch) -> SentBatch {
+    /// the failing messages are alone. `first_call` is the result of [`Self::start_call`].
+    pub(super) async fn send(&self, batch: Batch, mut first_call: Option<OpenCall>) -> SentBatch {
         let Batch { target, messages } = batch;
         let count = i64::try_from(messages.len()).unwrap_or(i64::MAX);
         self.in_flight.inc_by(count);
@@ -152,7 +184,12 @@ impl Sender {
             if part.is_empty() {
                 continue;
             }
-            match self.attempt(&target, &part).await {
+            let call = first_call.take().or_else(|| self.start_call(&part));
+            let mut result = self.attempt(&target, &part).await;
+            if let Some(call) = call {
+                self.end_call(call, result.as_mut().err());
+            }
+            match result {
                 Ok(Answer::All(outcome)) => {
                     let outcomes = std::iter::repeat_n(outcome, part.len());
                     self.completer
@@ -172,6 +209,10 @@ impl Sender {
                 Err(failure) if failure.is_final() => self.fail(&part, &failure),
                 Err(failure) => retries.defer(&part[0], failure),
             }
+        }
+        if let Some(unused) = first_call {
+            let mut calls = self.calls.lock();
+            calls.end(unused, CallResult::Unanswered, Instant::now());
         }
         for (id, outcome, reason) in retries.deferred {
             self.completer.fail(id, outcome, reason);
@@ -335,6 +376,7 @@ impl Sender {
         let pause = response::pause(status, &head.headers, SystemTime::now());
         let mut failure = Failure::new(response::outcome(status, pause.is_some()), reason);
         failure.pause = pause;
+        failure.has_timed_out = status == StatusCode::GATEWAY_TIMEOUT;
         if status == StatusCode::BAD_REQUEST
             && response::asks_for_tls(&response.body, &self.client.url)
         {
@@ -383,14 +425,15 @@ impl Sender {
         let mut failure = Failure::new(Outcome::Unavailable, &error);
         failure.reason = match &error {
             HttpError::Connect(disconnect) => disconnect.to_reason(),
-            HttpError::TimedOut(_) => failure
-                .reason
-                .with_remedy("Speed up the server, or raise `http.request_timeout`."),
+            HttpError::TimedOut(_) => failure.reason,
             HttpError::Lost { cause, .. } => failure.reason.or_remedy(cause.remedy),
         };
         match error {
             HttpError::Connect(disconnect) => failure.disconnect = Some(disconnect),
-            HttpError::TimedOut(_) => failure.may_have_arrived = true,
+            HttpError::TimedOut(_) => {
+                failure.may_have_arrived = true;
+                failure.has_timed_out = true;
+            }
             HttpError::Lost { was_reused, .. } => {
                 if !was_reused {
                     failure.disconnect = self.client.probe().await.err();

@@ -43,12 +43,18 @@ const CLOSE: Method = [10, 50];
 const CHANNEL_OPEN: Method = [20, 10];
 const CHANNEL_CLOSE: Method = [20, 40];
 const EXCHANGE_DECLARE: Method = [40, 10];
+const CONSUME: Method = [60, 20];
+const DELIVER: Method = [60, 60];
 const ACK: Method = [60, 80];
 const NACK: Method = [60, 120];
 const SELECT: Method = [85, 10];
 
 const METHOD_FRAME: u8 = 1;
+const HEADER_FRAME: u8 = 2;
 const BODY_FRAME: u8 = 3;
+
+/// The byte of a content header whose lowest bit is the flag of the property `expiration`.
+const EXPIRATION_FLAG: usize = 12;
 
 async fn serve(mut stream: Stream, script: Script) -> Option<()> {
     stream.read_u64().await.ok()?;
@@ -57,6 +63,9 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
     // The number of publishes on each channel that is in confirm mode and open.
     let mut published = HashMap::<u16, u64>::new();
     let mut login = Login::Accept;
+    // The tag of the consumer of replies.
+    let mut consumer = None;
+    let mut header = Vec::new();
     loop {
         let kind = stream.read_u8().await.ok()?;
         let channel = stream.read_u16().await.ok()?;
@@ -87,15 +96,29 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                         published.insert(channel, 0);
                         (ok, Vec::new())
                     }
+                    (CONSUME, _) => (ok, consumer.insert(short_string("replies")).clone()),
                     (CLOSE | CHANNEL_CLOSE | EXCHANGE_DECLARE, _) => (ok, Vec::new()),
                     _ => continue,
                 }
+            }
+            (HEADER_FRAME, _) => {
+                header = frame;
+                continue;
             }
             (BODY_FRAME, payload) => {
                 let Some(count) = published.get_mut(&channel) else {
                     continue;
                 };
                 *count += 1;
+                if let Some(consumer) = &consumer {
+                    assert_eq!(header[EXPIRATION_FLAG] & 1, 1);
+                    script.work().await;
+                    // The reply is the request, which has the correlation ID.
+                    let deliver = [&consumer[..], &count.to_be_bytes(), &[0; 3]].concat();
+                    send(&mut stream, channel, DELIVER, &deliver).await?;
+                    send_frame(&mut stream, HEADER_FRAME, channel, &header).await?;
+                    send_frame(&mut stream, BODY_FRAME, channel, payload).await?;
+                }
                 let tag = [&count.to_be_bytes()[..], &[0]].concat();
                 match script.on_message(payload) {
                     Answer::Accept => (ACK, tag),
@@ -123,10 +146,14 @@ async fn send(
     [class, number]: Method,
     fields: &[u8],
 ) -> Option<()> {
-    let length = u32::try_from(4 + fields.len()).unwrap().to_be_bytes();
-    let head = [&[METHOD_FRAME][..], &channel.to_be_bytes(), &length].concat();
-    let frame = [&head[..], &[0, class, 0, number], fields, b"\xce"].concat();
-    write(stream, &frame).await
+    let payload = [&[0, class, 0, number], fields].concat();
+    send_frame(stream, METHOD_FRAME, channel, &payload).await
+}
+
+async fn send_frame(stream: &mut Stream, kind: u8, channel: u16, payload: &[u8]) -> Option<()> {
+    let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+    let head = [&[kind][..], &channel.to_be_bytes(), &length].concat();
+    write(stream, &[&head[..], payload, b"\xce"].concat()).await
 }
 
 /// Returns the fields of `connection.close` or `channel.close`.

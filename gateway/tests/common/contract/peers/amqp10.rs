@@ -41,6 +41,7 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
     let mut machine = Connection::new(limits, Instant::now());
     let mut input = BytesMut::new();
     let mut login = Login::Accept;
+    let mut reply_link = None;
     loop {
         let Some(event) = machine.receive(&mut input, Instant::now()).ok()? else {
             write(&mut stream, &machine.output().split()).await?;
@@ -62,7 +63,11 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                 break;
             }
             (Event::Attached(..), Login::HangUp) | (Event::Closed(_), _) => break,
-            (Event::Attached(link, attach), _) => {
+            (Event::Attached(link, mut attach), _) => {
+                if let Some(source) = attach.source.as_mut().filter(|source| source.dynamic) {
+                    source.address = Some("replies".into());
+                    reply_link = Some(link);
+                }
                 let params = LinkParams {
                     source: attach.source,
                     target: attach.target,
@@ -86,6 +91,12 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                     Answer::HangUp => return None,
                 };
                 machine.settle(link, &delivery, state);
+                if let Some(reply_link) = reply_link {
+                    assert!(message.header.ttl_millis.is_some());
+                    script.work().await;
+                    machine.send(reply_link, delivery.message.clone(), true);
+                    write(&mut stream, &machine.output().split()).await?;
+                }
             }
             _ => {}
         }

@@ -24,6 +24,11 @@ impl Peer for Scripted {
     fn route_keys(&self, _: &str) -> String {
         "to = { broker = 'peer' }".into()
     }
+
+    fn call_keys(&self, url: &str, timeout: &str) -> (String, String) {
+        let broker = format!("http.request_timeout = '{timeout}'");
+        (self.route_keys(url), broker)
+    }
 }
 
 async fn serve(stream: Stream, script: Script) -> Option<()> {
@@ -39,6 +44,7 @@ async fn serve(stream: Stream, script: Script) -> Option<()> {
         let basic = BASE64
             .decode(field("Authorization: Basic ")?.as_bytes())
             .unwrap();
+        script.work().await;
         let (status, number) = match script.on_login(basic.strip_prefix(b"gateway:")?) {
             Login::Deny => (401, 0),
             Login::Unavailable(number) => (503, number),

@@ -7,7 +7,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
 use weida_engine::BoxFuture;
 use weida_mqtt::codec::{
-    Ack, Connack, Decoded, Decoder, Encoder, Limits, Packet, ReasonCode, Utf8Bytes, Version,
+    Ack, Connack, Decoded, Decoder, Encoder, Limits, Packet, QoS, ReasonCode, Suback, Utf8Bytes, Version,
 };
 
 use super::{Peer, Stream, close, listen, write};
@@ -39,6 +39,7 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
             continue;
         };
         let mut login = Login::Accept;
+        let mut reply = None;
         let response = match packet {
             Packet::Connect(connect) => {
                 login = script.on_login(connect.password?.expose());
@@ -50,7 +51,22 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                 };
                 Packet::Connack(Box::new(connack))
             }
+            Packet::Subscribe(subscribe) => Packet::Suback(Suback {
+                packet_id: subscribe.packet_id,
+                properties: Default::default(),
+                codes: vec![ReasonCode::GrantedQos1; subscribe.filters.iter().count()],
+            }),
             Packet::Publish(publish) => {
+                let request = &publish.properties.message;
+                if let Some(topic) = &request.response_topic {
+                    assert!(request.message_expiry_secs.is_some());
+                    script.work().await;
+                    let mut echo = publish.clone();
+                    echo.topic = topic.clone();
+                    echo.qos = QoS::AtMostOnce;
+                    echo.packet_id = None;
+                    reply = Some(Packet::Publish(echo));
+                }
                 let mut ack = Ack::new(publish.packet_id.unwrap(), ReasonCode::Success);
                 (ack.reason, ack.properties.reason_string) =
                     match script.on_message(&publish.payload) {
@@ -67,9 +83,11 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
             _ => return None,
         };
         let mut output = BytesMut::new();
-        Encoder::new(Version::V5)
-            .encode(&response, &mut output)
-            .unwrap();
+        for packet in std::iter::once(response).chain(reply) {
+            Encoder::new(Version::V5)
+                .encode(&packet, &mut output)
+                .unwrap();
+        }
         write(&mut stream, &output).await?;
         if login != Login::Accept {
             return close(stream).await;

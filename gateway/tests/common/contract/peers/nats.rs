@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use weida_engine::BoxFuture;
 use weida_testkit::nats_wire::{ClientOp, Decoded, Decoder, Limits};
 
-use super::{Peer, Stream, close, listen, write};
+use super::{Peer, Stream, close, listen, with_replies, write};
 use crate::common::contract::script::{Answer, Login, Script};
 
 pub(crate) struct Scripted;
@@ -25,6 +25,10 @@ impl Peer for Scripted {
 
     fn route_keys(&self, _: &str) -> String {
         "to = { broker = 'peer', expect_stream = 'S' }".into()
+    }
+
+    fn call_keys(&self, _: &str, timeout: &str) -> (String, String) {
+        (with_replies("to.broker = 'peer'", timeout), String::new())
     }
 
     fn broker_keys(&self, is_tls: bool) -> Option<&'static str> {
@@ -69,6 +73,7 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                 let body = if publish.subject.starts_with("$JS.API.") {
                     Some(json!({ "config": { "discard": "old" } }))
                 } else {
+                    script.work().await;
                     match script.on_message(&publish.payload) {
                         Answer::Accept => Some(json!({ "stream": "S", "seq": 1 })),
                         Answer::Throttle => error(429, 10167, "too many requests"),

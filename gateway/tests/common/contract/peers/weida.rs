@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use weida::{
     Acknowledgement, Binding, ClientTrust, Identity, IncomingTransfer, PeerIdentity, REFUSED_LEVEL,
-    Runtime, RuntimeConfig, ServerTls, codes,
+    IncomingRequest, Runtime, RuntimeConfig, ServerTls, TransferMeta, codes,
 };
 use weida_engine::BoxFuture;
 
-use super::Peer;
+use super::{Peer, with_replies};
 use crate::common::contract::script::{Answer, Script};
 
 static IDENTITY: LazyLock<Identity> = LazyLock::new(|| Identity::generate().unwrap());
@@ -27,6 +27,14 @@ impl Peer for Scripted {
             let tls = ServerTls::new(IDENTITY.clone()).require_client(ClientTrust::AnyKey);
             let binding = listener.bind_quic(address, tls).await.unwrap();
             let mut task = JoinSet::new();
+            let replier = listener.replier("/in/calls").unwrap();
+            let worker = script.clone();
+            task.spawn(async move {
+                let mut calls = JoinSet::new();
+                while let Ok(request) = replier.accept().await {
+                    calls.spawn(reply(request, worker.clone()));
+                }
+            });
             task.spawn(async move {
                 let _running = (runtime, listener);
                 while let Ok(transfer) = puller.recv().await {
@@ -50,10 +58,23 @@ impl Peer for Scripted {
         format!("to = {{ weida = '{url}', pattern = 'push' }}\nordering = 'per-key'")
     }
 
+    fn call_keys(&self, url: &str, timeout: &str) -> (String, String) {
+        let to = format!("to = {{ weida = '{url}/calls', pattern = 'request' }}");
+        (with_replies(&to, timeout), String::new())
+    }
+
     fn linger(&self) -> Duration {
         // The pool keeps an unused connection for this long.
         RuntimeConfig::default().limits.idle_timeout
     }
+}
+
+async fn reply(mut request: IncomingRequest, script: Script) -> Option<()> {
+    let payload = request.body().read_capped(64).await.ok()?;
+    script.work().await;
+    let mut reply = request.reply(TransferMeta::default()).await.ok()?;
+    reply.write_all(&payload).await.ok()?;
+    reply.finish().ok().map(drop)
 }
 
 async fn answer(transfer: IncomingTransfer, binding: &Binding, script: &Script) -> Option<()> {

@@ -21,6 +21,7 @@ use super::ExchangePublisher;
 use super::close_cause::{CloseCause, denies_key, rejects_size};
 use super::message::Message;
 use super::pacing::SendMode;
+use crate::amqp091::routes::headers::expiration;
 use crate::amqp091::routes::requests::ReplyConsumer;
 use crate::amqp091::routes::sleep_until_some;
 use crate::amqp091::{
@@ -272,6 +273,9 @@ impl<'a> PublishSession<'a> {
         };
         let correlation_id =
             replies.map(|replies| replies.register(delivery.id, &mut message.properties, handle));
+        if let Some(at) = handle.resends_at(delivery) {
+            message.properties.expiration = expiration(at, Instant::now());
+        }
         let published = UnconfirmedMessage {
             id: delivery.id,
             key: delivery.key,

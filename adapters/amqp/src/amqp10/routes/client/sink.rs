@@ -394,6 +394,10 @@ impl SendingLink<'_> {
             let owner = (writer.sink.completer(), delivery.id);
             requests.register(&mut message, owner, config.route.max_message_bytes)
         });
+        if let Some(at) = writer.sink.resends_at(&delivery) {
+            let remaining = at.saturating_duration_since(now).as_millis().max(1);
+            message.header.ttl_millis = u32::try_from(remaining).ok();
+        }
         let bytes = encode_message(&message);
         let size = bytes.len();
         let presettled = config.route.ack_on == AckOn::Sent && !config.route.is_request;

@@ -1,0 +1,197 @@
+//! Adapts the number of calls that a route keeps open to what its destination can answer in time.
+//!
+//! A *call* is a message for which the gateway waits a limited time, such as a webhook's request. A
+//! server with few workers queues the calls that it cannot start. Those time out, run anyway, and
+//! are sent again, so that a fixed number of open calls can keep the server overloaded for good.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// An answer is prompt if it takes at most a quarter of the timeout. It shows the load of one round
+/// earlier, so the limit can double once more, and calls still have half of their time to spare.
+const PROMPT_DIVISOR: u32 = 4;
+
+/// The open calls of a route, and their limit.
+///
+/// There is no limit until calls time out, so the caller applies its own upper bound too.
+#[derive(Debug)]
+pub struct CallLimit {
+    limit: usize,
+    open: usize,
+    next_number: u64,
+    newest_answered: Option<u64>,
+    /// The number of the first call since the limit was last halved.
+    first_after_halving: u64,
+    /// The successes that were not prompt, since the limit last changed.
+    slow_successes: usize,
+}
+
+/// A call that a [`CallLimit`] counts until it is ended there.
+#[derive(Debug)]
+#[must_use]
+pub struct OpenCall {
+    number: u64,
+    follows_open_calls: bool,
+    prompt_until: Instant,
+}
+
+/// How a call has ended, unless it timed out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CallResult {
+    /// The destination has answered with a success.
+    Succeeded,
+    /// The destination has answered with an error.
+    Refused,
+    /// The call was not sent, was cancelled, or has lost its connection.
+    Unanswered,
+}
+
+/// The probable reason why a call has timed out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TimeoutCause {
+    /// It has competed with other open calls of the route, of which no later one was answered.
+    Overload,
+    /// It takes too long by itself.
+    SlowCall,
+}
+
+impl TimeoutCause {
+    /// Returns the remedy. `for_slow_call` names the setting that has the timeout.
+    #[must_use]
+    pub const fn remedy(self, for_slow_call: &'static str) -> &'static str {
+        match self {
+            Self::Overload => {
+                "Check that the destination runs, or give it more workers. The route keeps fewer \
+                 calls open until they succeed."
+            }
+            Self::SlowCall => for_slow_call,
+        }
+    }
+}
+
+impl Default for CallLimit {
+    fn default() -> Self {
+        Self {
+            limit: usize::MAX,
+            open: 0,
+            next_number: 0,
+            newest_answered: None,
+            first_after_halving: 0,
+            slow_successes: 0,
+        }
+    }
+}
+
+impl CallLimit {
+    /// Returns how many more calls may start.
+    #[must_use]
+    pub const fn room(&self) -> usize {
+        self.limit.saturating_sub(self.open)
+    }
+
+    /// Counts a call that may take `timeout`.
+    pub fn start(&mut self, timeout: Duration, now: Instant) -> OpenCall {
+        let call = OpenCall {
+            number: self.next_number,
+            follows_open_calls: self.open > 0,
+            prompt_until: now + timeout / PROMPT_DIVISOR,
+        };
+        self.next_number += 1;
+        self.open += 1;
+        call
+    }
+
+    /// Ends a call. A prompt success raises the limit by one, and so does a whole round of slow
+    /// ones.
+    pub fn end(&mut self, call: OpenCall, result: CallResult, now: Instant) {
+        self.open -= 1;
+        if result == CallResult::Unanswered {
+            return;
+        }
+        self.newest_answered = self.newest_answered.max(Some(call.number));
+        if result == CallResult::Refused || call.number < self.first_after_halving {
+            return;
+        }
+        self.slow_successes += 1;
+        if now <= call.prompt_until || self.slow_successes >= self.limit {
+            self.limit = self.limit.saturating_add(1);
+            self.slow_successes = 0;
+        }
+    }
+
+    /// Ends a call that has timed out. An overload halves the limit, once for all calls that were
+    /// open together.
+    pub fn time_out(&mut self, call: OpenCall) -> TimeoutCause {
+        let were_open = self.open;
+        self.open -= 1;
+        // A call that a later one has passed was not waiting in a queue.
+        let is_passed = self.newest_answered > Some(call.number);
+        if is_passed || (!call.follows_open_calls && self.open == 0) {
+            return TimeoutCause::SlowCall;
+        }
+        if call.follows_open_calls && call.number >= self.first_after_halving {
+            self.limit = (self.limit.min(were_open) / 2).max(1);
+            self.first_after_halving = self.next_number;
+            self.slow_successes = 0;
+        }
+        TimeoutCause::Overload
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(30);
+
+    fn start(calls: &mut CallLimit, count: usize, now: Instant) -> Vec<OpenCall> {
+        Vec::from_iter((0..count).map(|_| calls.start(TIMEOUT, now)))
+    }
+
+    #[test]
+    fn calls_that_were_open_together_halve_the_limit_once() {
+        let now = Instant::now();
+        let mut calls = CallLimit::default();
+        for call in start(&mut calls, 33, now) {
+            assert_eq!(calls.time_out(call), TimeoutCause::Overload);
+        }
+        for expected in [16, 7, 3, 1, 1] {
+            assert_eq!(calls.room(), expected);
+            for call in start(&mut calls, expected, now) {
+                calls.time_out(call);
+            }
+        }
+    }
+
+    #[test]
+    fn call_that_a_later_one_has_passed_keeps_the_limit() {
+        for result in [CallResult::Succeeded, CallResult::Refused] {
+            let now = Instant::now();
+            let mut calls = CallLimit::default();
+            let mut open = start(&mut calls, 8, now);
+            calls.end(open.pop().unwrap(), result, now);
+            for call in open {
+                assert_eq!(calls.time_out(call), TimeoutCause::SlowCall);
+            }
+            assert_eq!(calls.room(), usize::MAX);
+        }
+    }
+
+    #[test]
+    fn round_of_successes_doubles_the_limit_if_prompt_and_otherwise_adds_one() {
+        for (took, expected) in [(TIMEOUT / 10, [4, 8, 16]), (TIMEOUT / 2, [4, 5, 6])] {
+            let now = Instant::now();
+            let mut calls = CallLimit::default();
+            for call in start(&mut calls, 9, now) {
+                calls.time_out(call);
+            }
+            for limit in expected {
+                assert_eq!(calls.room(), limit);
+                for call in start(&mut calls, limit, now) {
+                    calls.end(call, CallResult::Succeeded, now + took);
+                }
+            }
+        }
+    }
+}

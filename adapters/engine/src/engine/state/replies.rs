@@ -1,0 +1,53 @@
+//! The calls whose replies the route waits for. See
+//! [`RouteSettings::reply_timeout`](crate::engine::RouteSettings::reply_timeout).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::engine::call_limit::{CallLimit, CallResult, OpenCall, TimeoutCause};
+use crate::engine::sink::DeliveryId;
+
+/// The deliveries that have no reply yet, with their deadlines.
+#[derive(Debug, Default)]
+pub(super) struct PendingReplies {
+    /// All have the same timeout, so the first has the earliest deadline.
+    calls: BTreeMap<DeliveryId, (OpenCall, Instant)>,
+    limit: CallLimit,
+}
+
+impl PendingReplies {
+    pub(super) const fn has_room(&self) -> bool {
+        self.limit.room() > 0
+    }
+
+    /// Adds a call, and returns its deadline.
+    pub(super) fn start(&mut self, id: DeliveryId, timeout: Duration, now: Instant) -> Instant {
+        let deadline = now + timeout;
+        let call = self.limit.start(timeout, now);
+        self.calls.insert(id, (call, deadline));
+        deadline
+    }
+
+    /// Removes a call, if the delivery is one that has not ended.
+    pub(super) fn end(&mut self, id: DeliveryId, result: CallResult, now: Instant) {
+        if let Some((call, _)) = self.calls.remove(&id) {
+            self.limit.end(call, result, now);
+        }
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let (_, (_, deadline)) = self.calls.first_key_value()?;
+        Some(*deadline)
+    }
+
+    /// Removes the oldest call, if its deadline has passed.
+    pub(super) fn pop_overdue(&mut self, now: Instant) -> Option<(DeliveryId, TimeoutCause)> {
+        if now < self.poll_timeout()? {
+            return None;
+        }
+        let (id, (call, _)) = self.calls.pop_first()?;
+        Some((id, self.limit.time_out(call)))
+    }
+}
