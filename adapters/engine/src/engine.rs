@@ -41,7 +41,7 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::error;
@@ -58,10 +58,10 @@ pub use self::settings::{
     DeadLetterTarget, DedupSettings, Lifetime, Ordering, Overflow, ReportSettings, RequestSettings,
     RouteSettings, SpoolPlan, Spooling, Unroutable, WhenSlow,
 };
-pub use self::sink::{Call, Completer, Delivery, DeliveryId, SinkHandle};
+pub use self::sink::{Call, Completer, Delivery, DeliveryId, SendMode, SinkHandle};
 pub use self::source::{REMOVED_FILTER, SourceHandle};
 pub use self::spool_lock::SpoolLock;
-use self::state::{CoreLimits, RouteCore, SinkState, SourceId, SourceOptions};
+use self::state::{CoreLimits, Pause, RouteCore, SinkState, SourceId, SourceOptions};
 pub use self::state::{Progress, Status};
 pub use self::store::{
     DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
@@ -166,6 +166,8 @@ struct Inner {
     store: Option<Arc<dyn RouteStore>>,
     resync: Resync,
     calls: OnceLock<mpsc::UnboundedSender<Call>>,
+    /// Follows `Shared::send_mode`, for sinks that do not hold the lock.
+    send_modes: watch::Sender<SendMode>,
     epochs: AtomicU64,
     /// Changes with `Shared::filter`, so that sources can cache the filter.
     filter_version: AtomicU64,
@@ -184,6 +186,7 @@ pub(crate) struct Shared {
     recreated: Option<(u64, Reason)>,
     /// Whether the route was paused for a reload, and not by an operator.
     is_paused_for_reload: bool,
+    send_mode: SendMode,
     sources: Vec<Option<Waker>>,
     /// The sink's waker, and whether the sink can accept messages.
     sink: Option<(Waker, bool)>,
@@ -271,6 +274,7 @@ impl Engine {
                 gaps: None,
                 recreated: None,
                 is_paused_for_reload: false,
+                send_mode: SendMode::Normal,
                 sources: Vec::new(),
                 sink: None,
                 next_sink: None,
@@ -282,6 +286,7 @@ impl Engine {
             store,
             resync: Resync::default(),
             calls: OnceLock::new(),
+            send_modes: watch::Sender::new(SendMode::Normal),
             epochs: AtomicU64::new(0),
             filter_version: AtomicU64::new(0),
         }))
@@ -382,13 +387,28 @@ impl Engine {
     }
 
     /// Pauses or resumes the route, and returns whether that changed anything. A paused route
-    /// admits no messages and reads none from its spool, but delivers those in memory.
+    /// admits no messages, except to its spool, and sends none.
     pub fn set_paused(&self, paused: bool) -> bool {
-        let changed = self.update(|shared, now| {
-            let was_for_reload = std::mem::take(&mut shared.is_paused_for_reload);
-            shared.core.set_paused(paused, now) || was_for_reload
+        let pause = if paused {
+            Pause::Everything
+        } else {
+            Pause::Nothing
+        };
+        let changed = self.update(|shared, _| {
+            shared.is_paused_for_reload = false;
+            shared.core.set_pause(pause)
         });
         changed.unwrap_or(false)
+    }
+
+    /// Pauses only the route's input, so that it still delivers the messages in memory. This has no
+    /// effect on a route that is paused already.
+    pub fn pause_input(&self) {
+        self.update(|shared, _| {
+            if !shared.core.is_paused() {
+                shared.core.set_pause(Pause::Input);
+            }
+        });
     }
 
     /// Describes the site, login or client that has sent most of the messages in the spool, such as
@@ -418,10 +438,16 @@ impl Engine {
         self.lock().core.pending_range()
     }
 
-    /// Returns whether the route is paused.
+    /// Returns whether the route or its [input](Self::pause_input) is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         self.lock().core.is_paused()
+    }
+
+    /// Returns whether the whole route is [paused](Self::set_paused).
+    #[must_use]
+    pub fn sends_nothing(&self) -> bool {
+        self.lock().core.send_mode() == SendMode::Paused
     }
 
     /// Returns whether [`retire`](Self::retire) was called.
@@ -671,6 +697,10 @@ impl Engine {
                 "route engine panicked, restarting the route");
             shared.core.close(true, now);
         }
+        let send_mode = shared.core.send_mode();
+        if std::mem::replace(&mut shared.send_mode, send_mode) != send_mode {
+            self.0.send_modes.send_replace(send_mode);
+        }
         let wakers = shared.take_wakers(now);
         drop(shared);
         wakers.into_iter().for_each(Waker::wake);
@@ -751,7 +781,7 @@ impl RouteEnds {
         let sinks = engine.update(|shared, now| {
             shared.requests = requests;
             if std::mem::take(&mut shared.is_paused_for_reload) {
-                shared.core.set_paused(false, now);
+                shared.core.set_pause(Pause::Nothing);
             }
             shared.source_state = (states.0.clone(), now);
             let sink = states.1.clone();
@@ -770,10 +800,11 @@ impl RouteEnds {
         self.engine().lock().core.epoch() == self.epoch()
     }
 
-    /// Pauses the route until another configuration is activated.
+    /// [Pauses the route's input](Engine::pause_input) until another configuration is activated.
     pub fn suspend(&self) {
-        self.engine().update(|shared, now| {
-            if shared.core.epoch() == self.epoch() && shared.core.set_paused(true, now) {
+        self.engine().update(|shared, _| {
+            if shared.core.epoch() == self.epoch() && !shared.core.is_paused() {
+                shared.core.set_pause(Pause::Input);
                 shared.is_paused_for_reload = true;
             }
         });

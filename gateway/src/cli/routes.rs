@@ -30,8 +30,8 @@ enum Command {
         /// Route name.
         name: String,
     },
-    /// Stop reading from a route's source. Queued messages return to their queue or stream, or else
-    /// are still delivered. The pause lasts until `resume`, also across restarts.
+    /// Stop a route, so that it sends nothing. Queued messages return to their queue or stream, or
+    /// else wait. The pause lasts until `resume`, also across restarts.
     Pause {
         /// Route name.
         name: String,

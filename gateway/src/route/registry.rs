@@ -311,7 +311,9 @@ async fn drain_removed_route(route: &RouteHandle, delivery_time: Duration) {
     let engine = route.engine();
     let ends = route.ends();
     engine.release_held();
-    let _: Result<(), _> = timeout(delivery_time, engine.finished()).await;
+    if !engine.sends_nothing() {
+        let _: Result<(), _> = timeout(delivery_time, engine.finished()).await;
+    }
     if ends.is_active() {
         // This also spools what a paused or full route has left in the backlogs of its sources.
         ends.suspend();

@@ -225,7 +225,7 @@ impl Shutdown {
                     route.engine().drain();
                 }
                 for route in &routes.non_weida {
-                    route.engine().set_paused(true);
+                    route.engine().pause_input();
                 }
                 wait_until(deadline, abort, self.phases.stop_sources()).await;
                 let running = self.phases.abort_sources();

@@ -5,12 +5,13 @@
 mod kafka;
 
 use crate::common::contract::checks::{
-    bad_message, failover_if_unreachable, lost_connection, one_slow_worker, outage,
+    bad_message, failover_if_unreachable, lost_connection, one_slow_worker, outage, pause,
 };
 use crate::common::contract::{NO_ACKS, NO_CALLS, ONE_URL, contract};
 
 contract! {
     outage: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq, weida.
+    pause: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except { zmq: NO_ACKS }.
     bad_message: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except { zmq: NO_ACKS }.
     lost_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
         zmq: NO_ACKS,

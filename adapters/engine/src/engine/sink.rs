@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::counters::Counters;
@@ -43,6 +44,15 @@ impl Delivery {
         self.deadline
             .filter(|at| Some(*at) != self.envelope.expires_at)
     }
+}
+
+/// What a sink does with the deliveries that it holds and has not sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SendMode {
+    /// It sends them when it is ready.
+    Normal,
+    /// It returns them to the route, which an operator has paused.
+    Paused,
 }
 
 /// A delivery whose reply continues as a message. See [`Engine::calls`](super::Engine::calls).
@@ -221,10 +231,27 @@ impl Completer {
         });
     }
 
-    /// Completes a delivery whose deadline has passed, and returns whether it did. A sink calls this
-    /// before it sends a delivery that it has held back.
+    /// Returns the current mode and its changes, for a sink that holds deliveries back by choice.
     #[must_use]
-    pub fn end_if_overdue(&self, delivery: &Delivery) -> bool {
+    pub fn send_modes(&self) -> watch::Receiver<SendMode> {
+        self.ends.engine().0.send_modes.subscribe()
+    }
+
+    /// Returns whether the route is [paused](SendMode::Paused).
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        *self.ends.engine().0.send_modes.borrow() == SendMode::Paused
+    }
+
+    /// Completes a delivery that must not be sent, because its deadline has passed or the route is
+    /// paused, and returns whether it did. A sink calls this before it sends a delivery that it has
+    /// held back.
+    #[must_use]
+    pub fn end_if_unwanted(&self, delivery: &Delivery) -> bool {
+        if self.is_paused() {
+            self.fail(delivery.id, Outcome::Unavailable, "the route was paused");
+            return true;
+        }
         if delivery.deadline.is_none_or(|at| Instant::now() < at) {
             return false;
         }

@@ -57,7 +57,7 @@ use tokio::time::Instant;
 pub(crate) use self::complete::{OutcomeClass, action, classify};
 use self::dead_letters::PendingDeadLetters;
 use self::evidence::RouteEvidence;
-use self::keys::{Keys, Queue};
+use self::keys::Keys;
 use self::memory::{Entries, OpenRequests};
 use self::order::{Confirmation, SendLists, SendOrder};
 use self::read::RetryBudget;
@@ -78,6 +78,7 @@ use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
 use super::guarantee::Guarantee;
 use super::settings::{RouteSettings, SpoolPlan, WhenSlow};
+use super::sink::SendMode;
 use super::store::SpoolContents;
 use super::{ConnectionState, Span, SpanEvent};
 use crate::engine::ack::AckTag;
@@ -139,8 +140,6 @@ pub(crate) struct RouteCore {
     open_requests: OpenRequests,
     /// Queued messages, except those in the queue of their key.
     ready: Turns,
-    /// The at-most-once messages that a paused route has admitted to reach those behind them.
-    until_resume: Queue,
     keys: Keys,
     window: SendWindow,
     replies: PendingReplies,
@@ -189,7 +188,7 @@ pub(crate) struct RouteCore {
 /// The restrictions that the gateway has put on a route. They outlast its configurations.
 #[derive(Debug, Default)]
 struct Controls {
-    paused: bool,
+    pause: Pause,
     is_retiring: bool,
     /// The reason why the destination counts as disconnected, whatever its state is.
     hold: Option<&'static str>,
@@ -197,6 +196,17 @@ struct Controls {
     awaits_replies: bool,
     /// A lower limit on the number of messages in memory, set under memory pressure.
     memory_limit: Option<usize>,
+}
+
+/// What a pause stops.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pause {
+    #[default]
+    Nothing,
+    /// The route admits no messages and reads none from its spool, but delivers those in memory.
+    Input,
+    /// The route sends nothing either.
+    Everything,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -383,7 +393,7 @@ enum State {
     Spilling,
     /// Waiting for the end of its topic's interval. See [`report`].
     Held,
-    /// In `ready`, in the queue of its key, or in `until_resume`.
+    /// In `ready`, or in the queue of its key.
     Queued,
     /// At the sink.
     InFlight {
@@ -432,7 +442,6 @@ impl RouteCore {
             entries: Entries::default(),
             open_requests: OpenRequests::default(),
             ready: Turns::default(),
-            until_resume: Queue::default(),
             keys: Keys::default(),
             window: SendWindow::default(),
             replies: PendingReplies::default(),
@@ -544,20 +553,14 @@ impl RouteCore {
         let on_disk = (self.backlog.messages() > 0).then(|| self.spool.first_seq());
         let first = in_memory.chain(on_disk).min();
         let is_known =
-            self.phase == Phase::Running && !self.controls.paused && self.spool_locks == 0;
+            self.phase == Phase::Running && !self.is_paused() && self.spool_locks == 0;
         is_known.then_some(first.unwrap_or(next_seq)..next_seq)
     }
 
-    /// Pauses or resumes admission, and returns whether that changed anything.
-    pub(crate) fn set_paused(&mut self, paused: bool, now: Instant) -> bool {
-        let changed = std::mem::replace(&mut self.controls.paused, paused) != paused;
-        if changed {
-            self.sources.notify_all();
-            for index in std::mem::take(&mut self.until_resume).indices() {
-                self.enqueue_new(index, now);
-            }
-        }
-        changed
+    /// Starts or ends a pause, and returns whether that changed anything.
+    pub(crate) fn set_pause(&mut self, pause: Pause) -> bool {
+        self.sources.notify_all();
+        std::mem::replace(&mut self.controls.pause, pause) != pause
     }
 
     pub(crate) const fn set_memory_limit(&mut self, messages: Option<usize>) {
@@ -626,8 +629,17 @@ impl RouteCore {
         self.epoch
     }
 
-    pub(crate) const fn is_paused(&self) -> bool {
-        self.controls.paused
+    /// Returns whether a pause stops at least the input.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.controls.pause != Pause::Nothing
+    }
+
+    pub(crate) fn send_mode(&self) -> SendMode {
+        if self.controls.pause == Pause::Everything {
+            SendMode::Paused
+        } else {
+            SendMode::Normal
+        }
     }
 
     pub(crate) const fn is_retiring(&self) -> bool {
@@ -644,7 +656,7 @@ impl RouteCore {
 
     /// Returns whether sources that read a queue should stop consuming.
     pub(crate) fn is_suspended(&self) -> bool {
-        self.controls.paused
+        self.is_paused()
             || self.controls.is_retiring
             || self.outage.is_suspended()
             || self.is_closed()
@@ -661,7 +673,7 @@ impl RouteCore {
             Row::Pending => false,
             // Waiting would not get such a message delivered.
             Row::None => {
-                let is_stopped = self.controls.paused || !self.is_connected();
+                let is_stopped = self.send_mode() == SendMode::Paused || !self.is_connected();
                 entry.is_passing && entry.state == State::Queued && is_stopped
             }
         };

@@ -16,7 +16,7 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
-use weida_engine::engine::{CallLimit, Ordering};
+use weida_engine::engine::{CallLimit, Ordering, SendMode};
 use weida_engine::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, Retry,
@@ -161,6 +161,7 @@ impl RouteSink {
         self.handle.set_state(ConnectionState::Connected);
         let mut requests = FuturesUnordered::new();
         let mut received = Vec::new();
+        let mut modes = self.handle.send_modes();
         let mut stop = pin!(link.interrupted());
         loop {
             if requests.is_empty()
@@ -170,6 +171,10 @@ impl RouteSink {
                 self.paused_until
                     .take_if(|_| disconnect.reason == UNAVAILABLE.reason);
                 return disconnect;
+            }
+            let mode = *modes.borrow_and_update();
+            if mode == SendMode::Paused {
+                self.return_unsent(&Reason::new("the route was paused"));
             }
             let now = Instant::now();
             self.paused_until.take_if(|until| *until <= now);
@@ -215,6 +220,7 @@ impl RouteSink {
                     self.paused_until = None;
                     self.stop(disconnect);
                 }
+                Ok(()) = modes.changed() => {}
                 count = self.handle.recv_many(&mut received, room), if self.stopping.is_none() => {
                     received.drain(..).for_each(|delivery| self.enqueue(delivery));
                     if count.is_none() {

@@ -23,6 +23,20 @@ async fn batch_is_sent_when_it_is_full_or_due() {
 }
 
 #[tokio::test]
+async fn paused_route_does_not_send_its_open_batch() {
+    let mut hook = Webhook::start("batch = { max_delay = '1m' }").await;
+    hook.send("t", &["1", "2"]).await;
+    let route = hook.table.route("r");
+    assert!(eventually(|| route.counters().in_flight == 2, TIMEOUT).await);
+    route.set_paused(true);
+    assert!(eventually(|| route.counters().in_flight == 0, TIMEOUT).await);
+    skip_time(Duration::from_secs(60)).await;
+    hook.assert_silent().await;
+    route.set_paused(false);
+    assert!(hook.next().await.body.starts_with("[1"));
+}
+
+#[tokio::test]
 async fn lines_respect_the_size_limit_and_cannot_be_injected() {
     let mut hook = Webhook::start("batch = { format = 'lines', max_bytes = '1KiB' }").await;
     let large = "x".repeat(2000);

@@ -162,6 +162,10 @@ impl Sink {
                         let reason = "a batch was not confirmed within the route's timeout";
                         return Disconnect::new(DisconnectKind::Requested, reason).route_only();
                     }
+                    None if self.handle.is_paused() && outbox.has_batches() => {
+                        let reason = "the route was paused with an unconfirmed batch";
+                        return Disconnect::new(DisconnectKind::Requested, reason).route_only();
+                    }
                     None => {
                         is_due = true;
                         timer.as_mut().reset(Instant::now() + REFRESH_INTERVAL);

@@ -326,7 +326,7 @@ pub(in crate::admin) async fn apply_action(
 }
 
 /// Stops the route. New messages wait at their source or in the spool. Queued messages return to
-/// their queue or stream, or else are still delivered. The pause survives reloads and restarts.
+/// their queue or stream, or else wait too. The pause survives reloads and restarts.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:pause", tag = "routes",
     operation_id = "pause_route", params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = RouteView), (status = 404), (status = 507)))]

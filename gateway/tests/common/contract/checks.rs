@@ -136,6 +136,29 @@ pub(crate) async fn unknown_error_for_all(peer: &dyn Peer) {
     waits_out(peer, Answer::Unknown(7001)).await;
 }
 
+/// A route that is paused while it retries sends nothing until it is resumed.
+pub(crate) async fn pause(peer: &dyn Peer) {
+    for answer in [Answer::Unknown(7001), Answer::Throttle] {
+        let (server, mut gateway) = start(peer).await;
+        server.script.answer_with(move |_| answer);
+        gateway.send(&MESSAGES);
+        let has_retried = || server.script.received(answer).len() > MESSAGES.len();
+        gateway.wait_for("retries", has_retried).await;
+
+        gateway.set_paused(true);
+        let is_at_rest = || gateway.counters().in_flight == 0;
+        gateway.wait_for("the last outcomes", is_at_rest).await;
+        server.script.answer_with(|_| Answer::Accept);
+        // This is ten times the route's longest backoff.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        assert_eq!(gateway.counters().delivered, 0, "{answer:?}");
+        assert_eq!(gateway.counters().in_flight, 0, "{answer:?}");
+
+        gateway.set_paused(false);
+        server.expect(&gateway, &MESSAGES, 0).await;
+    }
+}
+
 /// A rejected message becomes a dead letter at once, and costs no other message.
 pub(crate) async fn bad_message(peer: &dyn Peer) {
     let (server, mut gateway) = start(peer).await;

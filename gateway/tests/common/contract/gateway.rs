@@ -161,6 +161,10 @@ impl InProcessGateway {
         let _: Option<()> = self.source.acks(&mut Vec::new()).now_or_never();
     }
 
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.route.engine().set_paused(paused);
+    }
+
     pub(crate) fn counters(&self) -> Counters {
         self.route.engine().counters()
     }

@@ -14,6 +14,7 @@ contract! {
         mqtt: "every MQTT topic exists",
         zmq: NO_ACKS,
     }.
+    pause: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except { zmq: NO_ACKS }.
     bad_message: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except { zmq: NO_ACKS }.
     unknown_error_for_all: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
         zmq: NO_ACKS,

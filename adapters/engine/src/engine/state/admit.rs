@@ -454,7 +454,7 @@ impl RouteCore {
 
     /// Returns whether the route takes no messages until an operator acts.
     pub(super) fn is_stopped(&self) -> bool {
-        self.controls.paused || self.halted || self.dead_letters.is_store_full()
+        self.is_paused() || self.halted || self.dead_letters.is_store_full()
     }
 
     fn admit(
@@ -508,11 +508,7 @@ impl RouteCore {
             }
             (Admission::Pass, None) => {
                 self.entries.set_passing(index);
-                if self.controls.paused {
-                    self.until_resume.insert(self.entries[index].seq, index);
-                } else {
-                    self.enqueue_new(index, now);
-                }
+                self.enqueue_new(index, now);
             }
             (
                 Admission::Queue | Admission::Wait | Admission::PassTurn | Admission::Displace(_),

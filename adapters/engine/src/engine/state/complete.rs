@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::keys::{Keys, Queue};
+use super::keys::Keys;
 use super::replies::PendingReplies;
 use super::report::Reports;
 use super::turns::Turns;
@@ -449,7 +449,6 @@ impl RouteCore {
         let mut first_row = u64::MAX;
         self.keys = Keys::default();
         self.ready = Turns::default();
-        self.until_resume = Queue::default();
         self.crowding_sites.clear();
         self.reports = Reports::default();
         self.send_lists.clear();

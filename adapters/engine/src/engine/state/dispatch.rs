@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::turns::Rank;
-use super::{Phase, RouteCore, State};
+use super::{Pause, Phase, RouteCore, State};
 use crate::engine::dedup::DedupId;
 use crate::engine::settings::Lifetime;
 use crate::engine::sink::{Delivery, DeliveryId};
@@ -79,6 +79,7 @@ impl RouteCore {
         self.window.is_open(max_in_flight)
             && self.replies.has_room()
             && !self.halted
+            && self.controls.pause != Pause::Everything
             && self.controls.hold.is_none()
             && !self.controls.awaits_replies
             && self.phase != Phase::Closed

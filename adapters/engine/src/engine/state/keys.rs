@@ -345,7 +345,6 @@ impl RouteCore {
         let seq = self.entries[index].seq;
         let key_id = self.entries[index].key;
         if !self.ready.remove(self.entries[index].rank())
-            && !self.until_resume.remove(seq)
             && let Some(key) = self.keys.table.get_mut(&key_id)
         {
             key.queue.remove(seq);

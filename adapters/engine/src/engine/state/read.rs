@@ -120,7 +120,7 @@ impl RouteCore {
 
     /// Returns whether messages may move from the spool to the sink.
     pub(super) fn is_delivering(&self) -> bool {
-        self.phase == Phase::Running && !self.controls.paused && self.is_connected()
+        self.phase == Phase::Running && !self.is_paused() && self.is_connected()
     }
 
     /// Chooses the rows of a read. Returns them, the request for the store, and its most bytes.

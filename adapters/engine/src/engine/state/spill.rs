@@ -117,7 +117,7 @@ impl RouteCore {
     pub(super) fn must_not_wait(&self, message: &PendingMessage, options: SourceOptions) -> bool {
         // The route is about to close without admitting a message that only the gateway has.
         let would_be_lost = self.phase == Phase::Draining
-            && (self.controls.paused || self.halted || !self.is_connected())
+            && (self.is_paused() || self.halted || !self.is_connected())
             && message.is_only_copy(&self.settings);
         let is_asked = match options.when_slow {
             WhenSlow::AsPlanned => self.settings.spool.while_stopped,

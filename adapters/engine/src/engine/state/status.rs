@@ -141,7 +141,7 @@ impl Activity {
 impl RouteCore {
     pub(crate) fn progress(&self, now: Instant) -> Progress {
         let disconnected_at = self.outage.disconnected_at;
-        if self.controls.paused || disconnected_at.is_some_and(|at| at + DOWN_AFTER <= now) {
+        if self.is_paused() || disconnected_at.is_some_and(|at| at + DOWN_AFTER <= now) {
             return Progress::Down;
         }
         let activity = &self.activity;
@@ -236,7 +236,7 @@ impl RouteCore {
     /// Returns the problems that stop the whole route.
     fn outages(&self, source: &(ConnectionState, Instant)) -> Vec<Status> {
         let mut problems = Vec::new();
-        if self.controls.paused {
+        if self.is_paused() {
             problems.push(Status::new(Paused, PAUSED, None));
         }
         if self.halted {

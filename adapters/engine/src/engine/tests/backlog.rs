@@ -237,9 +237,9 @@ async fn delivery_that_a_sink_holds_beyond_the_timeout_is_dead_lettered() {
         delivery.envelope.deliver_by,
         Some(Instant::now() + SECOND * 5)
     );
-    assert!(!route.sink.end_if_overdue(&delivery));
+    assert!(!route.sink.end_if_unwanted(&delivery));
     sleep(SECOND * 5).await;
-    assert!(route.sink.end_if_overdue(&delivery));
+    assert!(route.sink.end_if_unwanted(&delivery));
     route.acks().await;
     assert_eq!(route.dead_letters(), [(1, DropCause::Expired)]);
 }

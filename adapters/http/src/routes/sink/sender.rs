@@ -180,7 +180,7 @@ impl Sender {
         let mut parts = vec![messages.clone()];
         while let Some(mut part) = parts.pop() {
             retries.hold_back(&mut part, self.is_ordered);
-            part.retain(|message| !self.completer.end_if_overdue(message));
+            part.retain(|message| !self.completer.end_if_unwanted(message));
             if part.is_empty() {
                 continue;
             }

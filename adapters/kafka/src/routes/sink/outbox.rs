@@ -348,7 +348,7 @@ impl Outbox {
             while records.len() < max_records
                 && let Some(queued) = queue.waiting.pop_front()
             {
-                if self.completer.end_if_overdue(&queued.delivery) {
+                if self.completer.end_if_unwanted(&queued.delivery) {
                     continue;
                 }
                 let mut record = self.encoder.encode(&name, &queued.delivery.envelope);

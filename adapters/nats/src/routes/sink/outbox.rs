@@ -89,7 +89,7 @@ impl Outbox {
         inbox: Option<&Subject>,
         token: u64,
     ) -> Option<InFlight> {
-        if self.sink.end_if_overdue(delivery) {
+        if self.sink.end_if_unwanted(delivery) {
             return None;
         }
         let envelope = &*delivery.envelope;

@@ -302,7 +302,7 @@ impl Writer {
         let mut batch = self
             .outbox
             .pop(self.batch_size.get(), self.batch_bytes.window());
-        batch.retain(|(delivery, _)| !self.handle.end_if_overdue(delivery));
+        batch.retain(|(delivery, _)| !self.handle.end_if_unwanted(delivery));
         if batch.is_empty() {
             return Ok(());
         }

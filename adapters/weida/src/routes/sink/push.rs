@@ -221,7 +221,7 @@ impl<'a> PushState<'a> {
     fn next_push(&mut self, encoder: &mut MetadataEncoder<'_>) -> Option<EncodedPush> {
         loop {
             let delivery = self.unsent.pop_front()?;
-            if self.sink.end_if_overdue(&delivery) {
+            if self.sink.end_if_unwanted(&delivery) {
                 continue;
             }
             let mut meta = match encoder.encode_push(&delivery) {

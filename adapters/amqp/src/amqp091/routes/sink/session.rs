@@ -230,7 +230,7 @@ impl<'a> PublishSession<'a> {
         let now = Instant::now();
         let before = self.confirms.len();
         while let Some(delivery) = self.unsent.pop_front() {
-            if self.sink.handle.end_if_overdue(&delivery) {
+            if self.sink.handle.end_if_unwanted(&delivery) {
                 continue;
             }
             let message = match self.sink.convert(&delivery.envelope, now) {

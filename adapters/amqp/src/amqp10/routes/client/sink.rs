@@ -360,7 +360,7 @@ impl SendingLink<'_> {
         if config.route.is_request && !writer.sink.is_pending(delivery.id) {
             return;
         }
-        if writer.sink.end_if_overdue(&delivery) {
+        if writer.sink.end_if_unwanted(&delivery) {
             return;
         }
         let subject = match writer.subject(envelope, now) {

@@ -99,8 +99,7 @@ struct ProcessFacts {
     newest_sent: [Option<CopyNo>; SENDERS],
     /// Whether a restart or a reload has left rows whose keys the route may not know.
     has_unknown_rows: bool,
-    /// The first copy that was offered in the current pause.
-    paused_from: Option<CopyNo>,
+    is_paused: bool,
     is_shutting_down: bool,
     is_writing: bool,
     /// Whether an outage has stopped the source since the last progress.
@@ -240,7 +239,7 @@ impl Checker {
             }
             SourceEvent::Settled(copy, settlement) => self.record_settlement(copy, settlement),
             SourceEvent::AskedToStop => {
-                if self.process.paused_from.is_none() {
+                if !self.process.is_paused {
                     self.process.has_stopped_source = true;
                     self.stalled_since = self.now;
                 }
@@ -428,10 +427,7 @@ impl Checker {
                     facts.first_sent_at = None;
                 }
             }
-            OperatorEvent::Paused(true) => {
-                self.process.paused_from.get_or_insert(self.copies.len());
-            }
-            OperatorEvent::Paused(false) => self.process.paused_from = None,
+            OperatorEvent::Paused(is_paused) => self.process.is_paused = is_paused,
             OperatorEvent::Reloaded => self.process.has_unknown_rows = true,
             OperatorEvent::ShuttingDown => self.process.is_shutting_down = true,
             OperatorEvent::Restarted => {

@@ -15,7 +15,7 @@ use rand::{RngExt as _, SeedableRng};
 use tokio::time::Instant;
 
 use super::history::{CopyNo, Deployment, Event, KEYS, MessageNo, OperatorEvent, SENDERS};
-use crate::engine::state::{RouteCore, SourceId, SourceOptions};
+use crate::engine::state::{Pause, RouteCore, SourceId, SourceOptions};
 use crate::engine::store::StoreRequest;
 use crate::engine::tests::SMALL_LIMITS;
 use crate::engine::{
@@ -45,7 +45,7 @@ pub(super) enum Fault {
     WaitingKeyIsNeverSpooled,
     UncertainCountsAsRejection,
     OrderIsNotRestored,
-    PauseIsIgnored,
+    PauseStopsOnlyTheInput,
     NewestIsDropped,
     TimeoutIsIgnored,
     DeadlineIsIgnored,
@@ -503,10 +503,12 @@ impl World {
 
     fn set_paused(&mut self, paused: bool) {
         self.record(Event::Operator(OperatorEvent::Paused(paused)));
-        self.core.set_paused(
-            paused && self.fault != Some(Fault::PauseIsIgnored),
-            self.now,
-        );
+        let pause = match self.fault {
+            _ if !paused => Pause::Nothing,
+            Some(Fault::PauseStopsOnlyTheInput) => Pause::Input,
+            _ => Pause::Everything,
+        };
+        self.core.set_pause(pause);
     }
 
     fn start(&mut self) {

@@ -71,7 +71,7 @@ impl PushSink {
                     sink.handle.complete(returned);
                     break;
                 }
-                unsent.retain(|(next, _)| !sink.handle.end_if_overdue(next));
+                unsent.retain(|(next, _)| !sink.handle.end_if_unwanted(next));
             }
             crate::bridge::consume_budget(count).await;
         }

@@ -226,7 +226,7 @@ impl Checker {
             Event::Source(SourceEvent::Settled(_, Settlement::Returned)) => self.is_cancelled,
             Event::Source(SourceEvent::AskedToStop) => {
                 let is_long = |since| since + STOP_WHEN_DISCONNECTED_FOR <= self.now;
-                self.process.paused_from.is_some()
+                self.process.is_paused
                     || (self.disconnected_at.is_some_and(is_long)
                         && !self.process.has_stopped_source)
                     || self.stalled_since + STOP_WHEN_STALLED_FOR <= self.now
@@ -235,14 +235,12 @@ impl Checker {
         }
     }
 
-    /// §3: a paused route does not consume from a queue, and sends nothing that arrives meanwhile.
+    /// §3: a paused route does not consume from a queue, and sends nothing.
     fn pause_stops_the_route(&self, event: Event) -> bool {
-        let Some(first_in_pause) = self.process.paused_from else {
-            return true;
-        };
         match event {
+            _ if !self.process.is_paused => true,
             Event::Source(SourceEvent::Offered { .. }) => !self.deployment.source_is_queue,
-            Event::Destination(DestinationEvent::Sent(copy)) => copy < first_in_pause,
+            Event::Destination(DestinationEvent::Sent(_)) => false,
             _ => true,
         }
     }
