@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 use weida_engine::engine::RouteEnds;
-use weida_engine::{Envelope, Outcome, SourceHandle, SourceMode, Topic};
+use weida_engine::{Envelope, SourceHandle, SourceMode, Topic};
 
 /// A timer with a longer period also ticks when it starts.
 pub(super) const LONGEST_FIRST_WAIT: Duration = Duration::from_mins(1);
@@ -89,7 +89,9 @@ pub(super) async fn run(mut timers: watch::Receiver<Option<Timer>>) {
                 if schedule.is_due(now) {
                     tick(timer, source);
                 }
-                sleep(schedule.time_to_next(now).min(CLOCK_INTERVAL)).await;
+                let wait = schedule.time_to_next(now).min(CLOCK_INTERVAL);
+                // The parts of a split tick enter the route only while its source is polled.
+                let _: Result<(), _> = timeout(wait, source.acks(&mut Vec::new())).await;
             }
         };
         tokio::select! {
@@ -99,8 +101,8 @@ pub(super) async fn run(mut timers: watch::Receiver<Option<Timer>>) {
     }
 }
 
-/// Ends the previous tick and sends the next one. If the destination still has the previous one, the
-/// next one expires instead.
+/// Ends the previous tick and sends the next one. If the destination still has the previous one, or a
+/// part of it, the route lets the next one or that part expire.
 fn tick(timer: &Timer, source: &mut SourceHandle) {
     let mut acks = Vec::new();
     source.recall();
@@ -108,9 +110,6 @@ fn tick(timer: &Timer, source: &mut SourceHandle) {
     let engine = timer.ends.engine();
     if engine.is_paused() || engine.is_retiring() {
         return;
-    }
-    if source.outstanding() > 0 {
-        return source.discard(0, &Outcome::Expired);
     }
     *source = timer.ends.source();
     let mut envelope = Envelope::new(timer.topic.clone(), Bytes::new(), Instant::now());

@@ -83,6 +83,9 @@ pub struct RouteSettings {
     pub unresponsive_after: Duration,
     /// The first and the longest wait between retries.
     pub backoff: (Duration, Duration),
+    /// Whether the wait after the destination's error is a second instead, and four times as long
+    /// each further time. This is for ticks that call a service.
+    pub has_poll_backoff: bool,
     /// The policy for a message that has no subscriber.
     pub on_unroutable: Unroutable,
     /// Decides whether a message from another kind of source gets another policy.
@@ -135,6 +138,7 @@ impl Default for RouteSettings {
             timeout: None,
             unresponsive_after: Duration::from_secs(2),
             backoff: (Duration::from_millis(50), Duration::from_secs(5)),
+            has_poll_backoff: false,
             on_unroutable: Unroutable::Retry,
             unroutable_basis: UnroutableBasis::Subscribers,
             has_keys_per_peer: false,

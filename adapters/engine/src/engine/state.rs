@@ -44,6 +44,7 @@ mod spool;
 mod spool_lock;
 mod status;
 mod throttle;
+mod ticks;
 mod timers;
 mod turns;
 mod window;
@@ -71,6 +72,7 @@ use self::spool::{Backlog, Spool, SpoolLimits};
 use self::status::Activity;
 pub use self::status::{Progress, Status};
 use self::throttle::Throttle;
+use self::ticks::OverdueTicks;
 use self::timers::{Outage, RouteClock};
 use self::turns::{Rank, Turns};
 use self::window::SendWindow;
@@ -143,6 +145,7 @@ pub(crate) struct RouteCore {
     keys: Keys,
     window: SendWindow,
     replies: PendingReplies,
+    overdue_ticks: OverdueTicks,
     send_lists: SendLists,
 
     evidence: RouteEvidence,
@@ -445,6 +448,7 @@ impl RouteCore {
             keys: Keys::default(),
             window: SendWindow::default(),
             replies: PendingReplies::default(),
+            overdue_ticks: OverdueTicks::default(),
             send_lists: SendLists::default(),
             evidence: RouteEvidence::default(),
             newest_delivered: 0,

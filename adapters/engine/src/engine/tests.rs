@@ -8,6 +8,7 @@ mod limits;
 mod report;
 mod simulation;
 mod sites;
+mod ticks;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -83,6 +83,9 @@ pub struct Envelope {
     pub is_one_way: bool,
     /// Whether the route has split this message from another one, and must not split it again.
     pub is_part: bool,
+    /// Tells the parts of a split message apart by their positions, also behind a path. It is 0 for a
+    /// whole message, and is not stored.
+    pub part_position: u32,
     /// An ID that stays the same across retries, so that a destination can detect duplicates.
     pub id: MessageId,
     /// When the gateway received the message, or began to replay it.
@@ -120,6 +123,7 @@ impl Envelope {
             accepts_several_replies: false,
             is_one_way: false,
             is_part: false,
+            part_position: 0,
             id: MessageId::next(),
             received_at,
             prior_age: Duration::ZERO,

@@ -60,6 +60,12 @@ impl RouteDraft {
         configured.map_or(self.sink.attempt_timeout, |timeout| timeout.get())
     }
 
+    /// Returns whether the route calls a service for each tick.
+    fn polls(&self) -> bool {
+        let makes_calls = self.sends_requests || self.sink.replies == Replies::ToMessages;
+        makes_calls && self.source.origin.flow.tick_period().is_some()
+    }
+
     fn request_settings(&self, route: &Route) -> Option<RequestSettings> {
         if !route.is_request {
             return None;
@@ -131,6 +137,7 @@ impl RouteDraft {
             timeout: one_way.timeout(),
             unresponsive_after: self.attempt_timeout(),
             backoff: (retry.backoff_min.get(), retry.backoff_max.get()),
+            has_poll_backoff: self.polls() && !self.section.has("retry"),
             has_keys_per_peer: options
                 .ordering_key
                 .as_ref()

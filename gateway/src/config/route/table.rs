@@ -179,7 +179,8 @@ pub struct Buffer {
     pub bytes: Option<Size<KIB, { 64 * GIB }>>,
 }
 
-/// The delays between retries. They double each time.
+/// The delays between retries. They double each time. Without this table, a timer that calls a
+/// service waits a second after an error, and then four times as long each time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct Retry {

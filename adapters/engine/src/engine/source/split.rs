@@ -57,6 +57,8 @@ struct WaitingMessage {
     envelope: Envelope,
     /// The remaining parts, once the message has been split.
     parts: Option<Parts>,
+    /// The number of parts that `handle` has received.
+    fed_parts: u32,
     /// The number of parts that the route's filter has rejected.
     failed_parts: usize,
     /// The steps of expressions for the parts so far.
@@ -105,7 +107,13 @@ impl WaitingMessage {
             }
             return;
         }
-        for part in parts.by_ref().take(BATCH) {
+        for mut part in parts.by_ref().take(BATCH) {
+            self.fed_parts += 1;
+            if part.is_part {
+                // The message may itself be a part, of the route that writes to the path.
+                let of_message = part.part_position.rotate_left(u32::BITS / 2);
+                part.part_position = of_message ^ self.fed_parts;
+            }
             let steps_before = steps_on_thread(handle);
             let part = handle.filter(self.tag, part.into(), true);
             self.steps += steps_on_thread(handle).wrapping_sub(steps_before);
@@ -213,6 +221,7 @@ impl Splitter {
             is_reported: tag.is_some(),
             envelope,
             parts: None,
+            fed_parts: 0,
             failed_parts: 0,
             steps: 0,
             part_bytes: 0,

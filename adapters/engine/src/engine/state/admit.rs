@@ -193,7 +193,12 @@ impl RouteCore {
                     self.dequeue(index, now);
                     self.finish(index, Outcome::Unavailable, now);
                 }
-                State::InFlight { .. } => self.entries[index].recalled = entry.row == Row::None,
+                State::InFlight { .. } => {
+                    if self.settings.is_tick(&entry.envelope) {
+                        self.overdue_ticks.insert(&entry.envelope);
+                    }
+                    self.entries[index].recalled = entry.row == Row::None;
+                }
                 State::Spilling | State::Held | State::DeadLettering => {}
             }
         }
@@ -278,6 +283,11 @@ impl RouteCore {
             Guarantee::Request => self.admit_request(message, is_held),
             _ if is_held && !self.must_not_wait(message, options) => Admission::Wait,
             _ if message.verdict.is_some() => self.admit_decided(applicant),
+            _ if self.overdue_ticks.has_predecessor_of(&message.envelope)
+                && self.settings.is_tick(&message.envelope) =>
+            {
+                Admission::Finish(Outcome::Expired)
+            }
             Guarantee::AtLeastOnce | Guarantee::UntilSent => self.admit_kept(applicant, now),
             Guarantee::AtMostOnce => self.admit_at_most_once(applicant, now),
             Guarantee::BestEffort => self.admit_best_effort(applicant, now),

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use super::keys::Keys;
 use super::replies::PendingReplies;
 use super::report::Reports;
+use super::ticks::OverdueTicks;
 use super::turns::Turns;
 use super::{Entry, Phase, RouteCore, Row, State};
 use crate::engine::ack::{Ack, AckAction};
@@ -361,6 +362,9 @@ impl RouteCore {
         };
         let id = DeliveryId { serial, index };
         self.replies.end(id, CallResult::Unanswered, now);
+        if entry.recalled {
+            self.overdue_ticks.remove(&entry.envelope);
+        }
         entry.is_answered = false;
         let was_exempt = std::mem::take(&mut entry.is_exempt_from_limits);
         let exempt_size = was_exempt.then_some(entry.size);
@@ -455,6 +459,7 @@ impl RouteCore {
         self.dead_letters.clear();
         self.window.clear();
         self.replies = PendingReplies::default();
+        self.overdue_ticks = OverdueTicks::default();
         self.halted = false;
         if let Some(dedup) = &mut self.dedup {
             dedup.forget_in_flight();

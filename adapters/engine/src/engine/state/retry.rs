@@ -6,6 +6,7 @@ use tokio::time::Instant;
 
 use super::evidence::Fault;
 use super::key_state::{KeyState, Wait, WaitCause};
+use super::ticks::poll_backoff;
 use super::{Entry, OutcomeClass, RouteCore, Row, classify};
 use crate::engine::SpanEvent;
 use crate::engine::settings::Unroutable;
@@ -234,7 +235,13 @@ impl RouteCore {
         now: Instant,
     ) {
         let failures = self.key_mut(key).wait().map_or(0, |wait| wait.failures);
-        let mut until = now + backoff_delay(self.settings.backoff, failures, key);
+        let is_error_answer = matches!(cause, WaitCause::Unavailable | WaitCause::Uncertain);
+        let delay = if self.settings.has_poll_backoff && is_error_answer {
+            poll_backoff(failures)
+        } else {
+            backoff_delay(self.settings.backoff, failures, key)
+        };
+        let mut until = now + delay;
         if cause == WaitCause::Uncertain {
             until = until.max(self.evidence.schedule_retry(now));
         }

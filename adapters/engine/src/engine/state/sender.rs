@@ -134,6 +134,10 @@ pub(super) fn key_of(envelope: &Envelope, settings: &RouteSettings) -> u64 {
     }
     let own_key = envelope.ordering_key.as_deref();
     let key = own_key.unwrap_or(envelope.topic.as_str().as_bytes());
+    // The parts of a tick all have its topic, but one that fails must not hold up the others.
+    if own_key.is_none() && envelope.part_position != 0 && settings.is_tick(envelope) {
+        return FxBuildHasher.hash_one((key, envelope.part_position));
+    }
     match envelope.peer_name() {
         Some(site) if own_key.is_none() || settings.has_keys_per_peer => {
             FxBuildHasher.hash_one((site, key))

@@ -53,6 +53,7 @@ impl Copier {
             via: message.via.clone(),
             // Two readers may write to one stream, which discards a message with a known ID.
             id: MessageId::from_parts(prefix ^ self.key, number),
+            part_position: message.part_position,
             arrival: message.arrival,
             prior_age: message.prior_age,
             ..Envelope::new(
