@@ -307,13 +307,10 @@ async fn full_spool_of_a_paused_route_is_discarded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn timeout_expression_and_template_have_a_remedy() {
-    use weida_engine::remedy::{
-        CORRECT_EXPRESSION, CORRECT_NAME, CORRECT_TEMPLATE, RAISE_TIMEOUT, SEND_JSON,
-    };
+async fn expression_and_template_have_a_remedy() {
+    use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_NAME, CORRECT_TEMPLATE, SEND_JSON};
 
     for (keys, remedy) in [
-        ("timeout = '1s'", RAISE_TIMEOUT),
         ("transform = 'headers.absent'", CORRECT_EXPRESSION),
         ("transform = 'json.a'", SEND_JSON),
         ("ordering_key = '{meta.absent}'", CORRECT_TEMPLATE),

@@ -24,6 +24,7 @@ mod complete;
 mod dead_letters;
 mod dispatch;
 mod evidence;
+mod failures;
 mod isolate;
 mod key_state;
 mod keys;

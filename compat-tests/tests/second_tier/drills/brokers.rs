@@ -216,6 +216,8 @@ pub(super) async fn no_permission_to_publish(drill: Drill<'_>) {
     gateway
         .request("POST", "deadletters:replay?route=mqtt")
         .await;
+    // The route is failing until more messages have succeeded than failed.
+    client.send(&packet(0x32, b"\0\x04mqtt\0\x02b")).await;
     drill.expect_healthy(&gateway).await;
 }
 

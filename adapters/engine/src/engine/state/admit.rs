@@ -475,6 +475,7 @@ impl RouteCore {
         now: Instant,
     ) {
         self.counters.receive(message.envelope.payload.len());
+        self.activity.record_check(message.verdict.as_deref(), now);
         if message.is_request {
             if let Admission::Finish(outcome) = admission {
                 message.verdict = Some(Box::new((outcome, "".into())));

@@ -290,9 +290,13 @@ impl RouteCore {
                     self.denied_at = Some(now);
                 }
                 let reason = reason();
-                self.note_failed_tick(RouteState::Failing, &reason, now);
                 self.end_backoff(key);
-                self.reject(index, outcome, cause, reason, now);
+                self.reject(index, outcome, cause, reason.clone(), now);
+                if self.settings.tick_period.is_some()
+                    && self.activity.rates.failing_at(now).is_some()
+                {
+                    self.note_failed_tick(RouteState::Failing, &reason, now);
+                }
             }
             OutcomeClass::Unavailable
             | OutcomeClass::NoSubscriber

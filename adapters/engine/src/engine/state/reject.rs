@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::dead_letters::PendingDeadLetter;
+use super::failures::Step;
 use super::{RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
@@ -30,6 +31,13 @@ impl RouteCore {
             return self.finish(index, outcome, now);
         }
         self.entries[index].record(SpanEvent::Failed(&reason));
+        // `admit` has counted a message that failed a check, and an expiry is not a failure.
+        let is_from_destination =
+            self.entries[index].sent_at.is_some() || cause == DropCause::Unroutable;
+        if is_from_destination && cause != DropCause::Expired {
+            let rates = &mut self.activity.rates;
+            rates.record_failure(Step::Destination, reason.clone(), now);
+        }
         self.note_failure(reason.clone(), now);
         let entry = &self.entries[index];
         let gets_dead_letter = match entry.guarantee {
@@ -108,10 +116,9 @@ impl RouteCore {
     }
 
     pub(super) fn note_failure(&mut self, reason: Reason, now: Instant) {
-        if self.activity.current_failure(now).is_none() {
+        if self.activity.record_failure(reason.clone(), now) {
             warn!(code = "RTE001", route = %self.name, %reason, "route cannot deliver a message");
         }
-        self.activity.record_failure(reason, now);
     }
 
     pub(super) fn dead_letter_written(

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::evidence::Fault;
+use super::failures::Step;
 use super::key_state::{KeyState, Wait, WaitCause};
 use super::ticks::poll_backoff;
 use super::{Entry, OutcomeClass, RouteCore, Row, classify};
@@ -68,6 +69,8 @@ impl RouteCore {
         if is_lost || self.is_final(index, class) {
             let is_request = entry.is_request();
             if is_request && class == OutcomeClass::NoSubscriber {
+                let rates = &mut self.activity.rates;
+                rates.record_failure(Step::Destination, reason.clone(), now);
                 self.note_failure(reason, now);
             }
             let outcome = match outcome {
@@ -122,6 +125,7 @@ impl RouteCore {
                     copies: 0,
                     dropped: 0,
                 };
+                self.activity.rates.record_success(Step::Destination, now);
                 self.activity.forget_failed_ticks();
                 self.end_backoff(key);
                 self.finish(index, outcome, now);

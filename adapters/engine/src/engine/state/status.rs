@@ -4,18 +4,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::failures::{Failure, FailureRates, Step};
 use super::keys::Key;
 use super::timers::SINK_IDLE;
-use super::{RouteCore, State};
+use super::{OutcomeClass, RouteCore, State, classify};
 use crate::engine::ConnectionState;
-use crate::message::outcome::Reason;
+use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::remedy::{EMPTY_DEAD_LETTERS, SPEED_UP};
 use crate::metrics::RouteState::{self, Blocked, Broken, Failing, Paused, Retrying};
 
-/// How long a route counts as flowing after its last message, and as failing after a failure.
+/// How long a route counts as flowing after its last message, and a failure outranks a newer wait.
 const RECENT: Duration = Duration::from_secs(10);
-/// How long a route counts as failing if it has delivered nothing since the failure.
-const FAILING: Duration = Duration::from_secs(60);
+/// A failure is logged only after this long without one.
+const QUIET_BEFORE_LOG: Duration = Duration::from_secs(60);
 /// How long a route in which some keys wait counts as flowing after it has delivered another.
 const FLOWING_BESIDE_WAIT: Duration = Duration::from_secs(30);
 
@@ -83,7 +84,9 @@ pub(super) struct Activity {
     last_delivery: Option<Instant>,
     /// When the destination last received a part of a message.
     last_sink_progress: Option<Instant>,
-    last_failure: Option<(Instant, Reason)>,
+    /// The last message that the route has given up, also if that had expired.
+    last_failure: Option<Failure>,
+    pub(super) rates: FailureRates,
     /// When a message that was sent last left the route, or the empty route last got one.
     last_movement: Option<Instant>,
     lag: Option<Lag>,
@@ -108,8 +111,21 @@ impl Activity {
         self.last_input = Some(now);
     }
 
-    pub(super) const fn record_delivery(&mut self, now: Instant) {
+    pub(super) fn record_delivery(&mut self, now: Instant) {
         self.last_delivery = Some(now);
+        self.rates.record_success(Step::Destination, now);
+    }
+
+    /// Records the `verdict` of the source's conversion and the route's filter on a message.
+    #[inline]
+    pub(super) fn record_check(&mut self, verdict: Option<&(Outcome, Reason)>, now: Instant) {
+        match verdict.map(|(outcome, reason)| (classify(outcome), reason)) {
+            Some((OutcomeClass::Rejected(DropCause::Expired | DropCause::QueueFull), _)) => {}
+            Some((OutcomeClass::Rejected(_), reason)) => {
+                self.rates.record_failure(Step::Checks, reason.clone(), now);
+            }
+            Some(_) | None => self.rates.record_success(Step::Checks, now),
+        }
     }
 
     pub(super) fn forget_failed_ticks(&mut self) {
@@ -120,21 +136,15 @@ impl Activity {
         self.last_movement = Some(now);
     }
 
-    pub(super) fn record_failure(&mut self, reason: Reason, now: Instant) {
-        self.last_failure = Some((now, reason));
+    /// Records that the route has given up a message, and returns whether to log that.
+    pub(super) fn record_failure(&mut self, reason: Reason, now: Instant) -> bool {
+        let previous = self.last_failure.replace((now, reason));
+        previous.is_none_or(|(at, _)| at + QUIET_BEFORE_LOG <= now)
     }
 
     fn is_uploading(&self, now: Instant) -> bool {
         self.last_sink_progress
             .is_some_and(|at| now < at + UPLOAD_STEP)
-    }
-
-    /// Returns the last failure, while the route counts as failing because of it.
-    pub(super) fn current_failure(&self, now: Instant) -> Option<&(Instant, Reason)> {
-        let failure @ (at, _) = self.last_failure.as_ref()?;
-        let has_recovered = self.last_delivery.is_some_and(|delivery| delivery > *at);
-        let lasts = if has_recovered { RECENT } else { FAILING };
-        (now < *at + lasts).then_some(failure)
     }
 }
 
@@ -185,7 +195,7 @@ impl RouteCore {
         let mut problems = self.outages(source);
         let waits = self.keys.table.values().filter_map(Key::wait);
         let newest = waits.clone().max_by_key(|wait| wait.failed_at);
-        if let Some((failed_at, reason)) = self.activity.current_failure(now) {
+        if let Some((failed_at, reason)) = self.activity.rates.failing_at(now) {
             let newer = newest.filter(|wait| wait.failed_at > *failed_at);
             if newer.is_none() || now < *failed_at + RECENT {
                 let reason = newer.map_or(reason, |wait| &wait.reason);
@@ -211,8 +221,7 @@ impl RouteCore {
         // An outage that began while the route was failing only hides the failures.
         let began = problems.iter().filter_map(|problem| problem.since).min();
         if let Some(began) = began
-            && let Some((failed_at, reason)) = self.activity.current_failure(began)
-            && self.activity.last_delivery <= Some(*failed_at + RECENT)
+            && let Some((_, reason)) = self.activity.rates.failing_at(began)
         {
             problems.push(Status::new(Failing, reason.clone(), None));
         }

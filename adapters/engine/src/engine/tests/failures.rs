@@ -428,3 +428,29 @@ async fn status_shows_the_newest_refusal() {
         sleep(SECOND / 1000).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn rare_bad_messages_and_expiries_leave_the_route_flowing() {
+    let mut route = Route::new(|settings| settings.lifetime = Lifetime::Timeout(SECOND));
+    route.send("a", 0..10);
+    sleep(2 * SECOND).await;
+    assert_eq!(route.dead_letters().len(), 10);
+    assert_eq!(route.state(), RouteState::Flowing);
+
+    route.send("a", 10..13);
+    assert_eq!(route.complete_next(Outcome::Accepted).await.len(), 3);
+    let unreadable = message("a", 13);
+    route
+        .source
+        .reject(Some(13), unreadable, DropCause::BadPayload, "not JSON");
+    for (number, state) in [
+        (14, RouteState::Flowing),
+        (15, RouteState::Flowing),
+        (16, RouteState::Failing),
+    ] {
+        route.send("a", [number]);
+        let rejected = Outcome::Refused(Refusal::Rejected);
+        assert_eq!(route.complete_next(rejected).await, [number]);
+        assert_eq!(route.state(), state, "{number}");
+    }
+}
