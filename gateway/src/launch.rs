@@ -58,6 +58,13 @@ pub async fn start_with(
             };
         }
     };
+    if drain.lost > 0 {
+        warn!(
+            code = "LIF016",
+            messages = drain.lost,
+            "shutdown has lost messages"
+        );
+    }
     info!(
         code = "LIF004",
         delivered = drain.delivered,

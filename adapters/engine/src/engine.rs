@@ -511,15 +511,39 @@ impl Engine {
         self.lock().core.undelivered()
     }
 
-    /// Prepares for closing. The route stops reading its spool, and writes to it the undelivered
-    /// at-least-once messages that their sources would not send again.
+    /// Prepares for closing. The route [flushes](Self::flush), stops reading its spool, and writes to
+    /// it the undelivered at-least-once messages that their sources would not send again.
     pub fn drain(&self) {
         self.update(|shared, _| shared.core.drain());
     }
 
-    /// Queues the messages that wait for the end of their topic's interval.
-    pub fn release_held(&self) {
-        self.update(|shared, now| shared.core.release_reports(None, now));
+    /// Like [`drain`](Self::drain), for the end of the process. The route also stores the
+    /// at-most-once messages that it cannot admit. Call [`start_storing`](Self::start_storing)
+    /// before closing.
+    pub fn stop(&self) {
+        self.update(|shared, _| shared.core.stop());
+    }
+
+    /// Stops sending for good, and writes to the spool every message that closing would lose. Other
+    /// messages that have not been admitted return to their sources.
+    pub fn start_storing(&self) {
+        self.update(|shared, _| shared.core.start_storing());
+    }
+
+    /// Waits until no message waits to be written to the store.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn stored(&self) {
+        while self.lock().core.has_unwritten() {
+            sleep(FINISHED_POLL).await;
+        }
+    }
+
+    /// Sends the messages that wait for the end of their topic's interval, or for a fuller batch.
+    /// The sink sends batches at once until another configuration is activated.
+    pub fn flush(&self) {
+        self.update(|shared, now| shared.core.flush(now));
     }
 
     /// Closes the route. Spooled messages stay on disk, and the others return to their sources.

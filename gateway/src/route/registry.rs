@@ -310,7 +310,7 @@ fn delivery_time(route: &RouteConfig, next: &Config) -> Duration {
 async fn drain_removed_route(route: &RouteHandle, delivery_time: Duration) {
     let engine = route.engine();
     let ends = route.ends();
-    engine.release_held();
+    engine.flush();
     if !engine.sends_nothing() {
         let _: Result<(), _> = timeout(delivery_time, engine.finished()).await;
     }

@@ -3,18 +3,19 @@
 //! For `drain_delay`, the process reports that it is not ready, but keeps serving. The topology
 //! then stops in stages. The function `stages` lists them in order, with their deadlines.
 //!
-//! Messages that are still undelivered at the deadline are counted in the [`DrainReport`]. A second
-//! signal ends all stages at once.
+//! Messages that are still undelivered at the deadline return to their sources or are stored, and are
+//! counted in the [`DrainReport`]. A second signal ends all stages at once.
 
 use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use weida_engine::TaskScope;
 use weida_engine::adapter::{DrainPhases, RoleKind};
+use weida_engine::{DropCause, TaskScope};
 
 use super::Topology;
 use crate::monitor::{GatewayState, Totals};
@@ -24,6 +25,8 @@ use crate::route::{RouteHandle, writers_first};
 const DISCONNECT_TIME: Duration = Duration::from_secs(1);
 /// How long the last tasks may take to close their connections, even after the deadline.
 const CLOSE_TIME: Duration = Duration::from_millis(250);
+/// How long the routes may take to store their last messages, even after the deadline.
+const STORE_TIME: Duration = Duration::from_secs(5);
 
 /// A step of the shutdown.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +44,8 @@ enum Stage {
     EmptyRemainingRoutes,
     /// Clients are disconnected, and the components' tasks end.
     JoinComponents,
+    /// The routes store the undelivered messages that no source will send again.
+    StoreRest,
     /// The routes complete their remaining messages, and send weida's delivery reports for them.
     CloseRoutes,
     /// Weida peers are disconnected.
@@ -48,7 +53,7 @@ enum Stage {
 }
 
 /// Returns the stages in order, each with the time at which it stops waiting.
-fn stages(start: Instant, timeout: Duration) -> [(Stage, Instant); 9] {
+fn stages(start: Instant, timeout: Duration) -> [(Stage, Instant); 10] {
     let deadline = start + timeout;
     // A slow subscriber must not use up the time needed to deliver what publishers have sent.
     let halfway = deadline - timeout / 2;
@@ -62,6 +67,7 @@ fn stages(start: Instant, timeout: Duration) -> [(Stage, Instant); 9] {
         (Stage::JoinComponents, deadline),
         // A component may push messages that it has already read until its task exits.
         (Stage::EmptyRemainingRoutes, soft_deadline),
+        (Stage::StoreRest, deadline),
         (Stage::CloseRoutes, deadline),
         (Stage::DisconnectPeers, deadline),
     ]
@@ -147,6 +153,16 @@ impl RouteGroups {
         }
         groups
     }
+
+    /// Returns how many messages the routes have dropped because a source, a sink or they themselves
+    /// were closed. One that was in flight then has used up its only attempt.
+    fn abandoned(&self) -> u64 {
+        let abandoned = |route: &Arc<RouteHandle>| {
+            let dropped = route.engine().counters().dropped;
+            dropped.of(DropCause::Shutdown) + dropped.of(DropCause::AttemptsExhausted)
+        };
+        self.all.iter().map(abandoned).sum()
+    }
 }
 
 /// The tasks and routes that a shutdown stops.
@@ -193,6 +209,7 @@ impl Shutdown {
         if !self.state.is_draining() {
             self.state.set_draining();
         }
+        let lost_before = self.routes.abandoned();
         for (stage, deadline) in stages(start, timeout) {
             self.run_stage(stage, deadline, abort).await;
         }
@@ -204,7 +221,7 @@ impl Shutdown {
             requeued: totals.requeued.saturating_sub(self.before_close.requeued),
             dropped: totals.dropped,
             unsettled: self.before_close.unsettled,
-            lost: totals.dropped.saturating_sub(self.before_close.dropped),
+            lost: self.routes.abandoned() - lost_before,
             tasks_aborted: self.tasks_aborted,
             took: start.elapsed(),
         }
@@ -222,7 +239,7 @@ impl Shutdown {
             Stage::StopSources => {
                 for route in &routes.all {
                     route.stop_timer();
-                    route.engine().drain();
+                    route.engine().stop();
                 }
                 for route in &routes.non_weida {
                     route.engine().pause_input();
@@ -246,7 +263,7 @@ impl Shutdown {
             Stage::StopComponents => {
                 self.stop_components.cancel();
                 if self.state.cluster().is_some() {
-                    close_empty_listener_routes(&routes.non_weida);
+                    end_empty_listener_routes(&routes.non_weida);
                 }
             }
             Stage::EmptyRemainingRoutes => {
@@ -261,6 +278,14 @@ impl Shutdown {
                     let stopped = abort.run_until_cancelled(components.finish_by(deadline));
                     self.tasks_aborted += stopped.await.map_or(1, |finished| finished.aborted);
                 }
+            }
+            Stage::StoreRest => {
+                for route in &routes.all {
+                    route.engine().start_storing();
+                }
+                let stored = join_all(routes.all.iter().map(|route| route.engine().stored()));
+                let deadline = deadline.max(Instant::now() + STORE_TIME);
+                wait_until(deadline, abort, stored).await;
             }
             Stage::CloseRoutes => {
                 self.before_close = self.state.totals();
@@ -293,18 +318,18 @@ impl Shutdown {
 
 /// Shortens the drain for which a standby waits. A listener would wait until its deadline for
 /// publishes that a paused route never admits. Their clients send them again.
-fn close_empty_listener_routes(routes: &[Arc<RouteHandle>]) {
+fn end_empty_listener_routes(routes: &[Arc<RouteHandle>]) {
     for route in routes {
         let from = route.config().from.as_ref();
         let is_from_listener = from.is_some_and(|from| from.adapter.role == RoleKind::Listener);
         if is_from_listener && route.engine().unfinished() == 0 {
-            route.engine().close();
+            route.engine().start_storing();
         }
     }
 }
 
 /// Waits for `work`, at most until `deadline` or `abort`.
-async fn wait_until(deadline: Instant, abort: &CancellationToken, work: impl Future<Output = ()>) {
+async fn wait_until(deadline: Instant, abort: &CancellationToken, work: impl Future) {
     abort.run_until_cancelled(timeout_at(deadline, work)).await;
 }
 

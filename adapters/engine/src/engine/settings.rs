@@ -54,6 +54,8 @@ pub struct RouteSettings {
     /// Whether the store is durable, so that the engine may use the spool to keep a waiting message
     /// from blocking others.
     pub can_spool: bool,
+    /// Whether the file says `delivery = "at-most-once"`, so that a shutdown stores no message.
+    pub accepts_losses: bool,
     /// The most ordering keys that wait on disk while others continue.
     pub max_waiting_keys: usize,
     /// Whether the sink never delivers a message after it has refused an earlier one of its key. The
@@ -126,6 +128,7 @@ impl Default for RouteSettings {
             overflow: Overflow::Block,
             spool: SpoolPlan::TO_UNBLOCK,
             can_spool: false,
+            accepts_losses: false,
             max_waiting_keys: Self::MAX_WAITING_KEYS,
             refuses_in_order: false,
             lifetime: Lifetime::Unlimited,

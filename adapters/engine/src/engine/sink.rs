@@ -51,6 +51,8 @@ impl Delivery {
 pub enum SendMode {
     /// It sends them when it is ready.
     Normal,
+    /// It sends them without waiting for a fuller batch, because the route is about to close.
+    Flush,
     /// It returns them to the route, which an operator has paused.
     Paused,
 }
@@ -142,7 +144,9 @@ impl std::ops::Deref for SinkHandle {
 
 impl Drop for SinkHandle {
     fn drop(&mut self) {
-        self.interrupt_all();
+        self.ends.engine().update(|shared, now| {
+            shared.core.remove_sink(self.ends.epoch(), now);
+        });
     }
 }
 

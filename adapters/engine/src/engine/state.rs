@@ -39,6 +39,7 @@ mod room;
 mod rows;
 mod saturation;
 mod sender;
+mod shutdown;
 mod sources;
 mod spill;
 mod spool;
@@ -67,6 +68,7 @@ use self::replies::PendingReplies;
 use self::report::Reports;
 use self::rows::StoreCalls;
 use self::sender::{Sender, key_of};
+use self::shutdown::Shutdown;
 use self::sources::Sources;
 use self::spill::Behind;
 use self::spool::{Backlog, Spool, SpoolLimits};
@@ -193,6 +195,9 @@ pub(crate) struct RouteCore {
 #[derive(Debug, Default)]
 struct Controls {
     pause: Pause,
+    shutdown: Shutdown,
+    /// Whether the route is about to close, so that its sink must not wait for fuller batches.
+    is_flushing: bool,
     is_retiring: bool,
     /// The reason why the destination counts as disconnected, whatever its state is.
     hold: Option<&'static str>,
@@ -216,7 +221,7 @@ pub(crate) enum Pause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Running,
-    /// The process is shutting down. The spool is no longer read.
+    /// The route is about to close. The spool is no longer read.
     Draining,
     /// The route has no messages in memory and admits none.
     Closed,
@@ -278,12 +283,16 @@ impl PendingMessage {
 
     /// Returns whether the route has to keep a message that its sender has not kept.
     fn is_only_copy(&self, settings: &RouteSettings) -> bool {
-        let has_no_sender = match self.envelope.source_mode {
+        self.has_no_sender() && self.guarantee(settings).is_kept()
+    }
+
+    /// Returns whether the sender has neither kept the message nor waits for its outcome.
+    fn has_no_sender(&self) -> bool {
+        match self.envelope.source_mode {
             SourceMode::Redelivers => false,
             SourceMode::Waits => self.tag.is_none(),
             SourceMode::Unacknowledged | SourceMode::Adopted => true,
-        };
-        has_no_sender && self.guarantee(settings).is_kept()
+        }
     }
 
     #[inline]
@@ -532,6 +541,7 @@ impl RouteCore {
         self.epoch = epoch;
         self.reset_evidence();
         self.phase = Phase::Running;
+        self.controls.is_flushing = false;
         // To keep the order, the new sink waits for the outcomes of the old one.
         self.window.start_handover(now);
         self.set_sink(sink, now);
@@ -557,8 +567,7 @@ impl RouteCore {
         let next_seq = self.spool.next_seq();
         let on_disk = (self.backlog.messages() > 0).then(|| self.spool.first_seq());
         let first = in_memory.chain(on_disk).min();
-        let is_known =
-            self.phase == Phase::Running && !self.is_paused() && self.spool_locks == 0;
+        let is_known = self.phase == Phase::Running && !self.is_paused() && self.spool_locks == 0;
         is_known.then_some(first.unwrap_or(next_seq)..next_seq)
     }
 
@@ -602,8 +611,15 @@ impl RouteCore {
         in_memory as u64 + self.backlog.messages()
     }
 
-    /// Stops reading the spool, and writes to it the messages that a shutdown would lose.
+    /// See [`Engine::flush`](super::Engine::flush).
+    pub(crate) fn flush(&mut self, now: Instant) {
+        self.controls.is_flushing = true;
+        self.release_reports(None, now);
+    }
+
+    /// See [`Engine::drain`](super::Engine::drain).
     pub(crate) fn drain(&mut self) {
+        self.controls.is_flushing = true;
         if self.phase == Phase::Running {
             self.phase = Phase::Draining;
         }
@@ -616,6 +632,9 @@ impl RouteCore {
         }
         if self.sources.has_backlog() {
             self.admit_backlogs(now);
+        }
+        if self.controls.shutdown == Shutdown::Storing {
+            self.store_rest(now);
         }
         if !self.spool.is_drained() {
             self.promote_unwritten(now);
@@ -642,6 +661,8 @@ impl RouteCore {
     pub(crate) fn send_mode(&self) -> SendMode {
         if self.controls.pause == Pause::Everything {
             SendMode::Paused
+        } else if self.controls.is_flushing {
+            SendMode::Flush
         } else {
             SendMode::Normal
         }
@@ -673,13 +694,22 @@ impl RouteCore {
 
     /// Returns the number of messages that closing the route would interrupt or lose.
     pub(crate) fn unfinished(&self) -> usize {
+        let shutdown = self.controls.shutdown;
+        let is_paused = self.controls.pause == Pause::Everything;
         let is_at_rest = |entry: &Entry| match entry.row {
             Row::Written => entry.state == State::Queued,
-            Row::Pending => false,
+            // No sender waits for such a write, and a steady input would always have one.
+            Row::Pending => {
+                shutdown == Shutdown::Delivering
+                    && entry.state == State::Spilling
+                    && entry.source.is_none()
+            }
             // Waiting would not get such a message delivered.
             Row::None => {
-                let is_stopped = self.send_mode() == SendMode::Paused || !self.is_connected();
-                entry.is_passing && entry.state == State::Queued && is_stopped
+                let is_stuck = entry.state == State::Queued && (is_paused || !self.is_connected());
+                let is_stored_later = shutdown.stores_entry(entry, &self.settings);
+                let is_given_up = entry.is_passing || (is_paused && shutdown != Shutdown::No);
+                is_stuck && (is_given_up || (is_stored_later && entry.source.is_none()))
             }
         };
         let entries = self.entries.one_way().filter(|entry| !is_at_rest(entry));

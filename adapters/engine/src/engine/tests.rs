@@ -6,6 +6,7 @@ mod defaults;
 mod failures;
 mod limits;
 mod report;
+mod shutdown;
 mod simulation;
 mod sites;
 mod ticks;

@@ -173,6 +173,7 @@ impl RouteSink {
                 return disconnect;
             }
             let mode = *modes.borrow_and_update();
+            self.outbox.is_flushing = mode == SendMode::Flush;
             if mode == SendMode::Paused {
                 self.return_unsent(&Reason::new("the route was paused"));
             }

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use weida_engine::DropCause;
+use weida_engine::{DropCause, Engine};
 use weida_testkit::{eventually, skip_time};
 
 use super::TIMEOUT;
@@ -34,6 +34,17 @@ async fn paused_route_does_not_send_its_open_batch() {
     hook.assert_silent().await;
     route.set_paused(false);
     assert!(hook.next().await.body.starts_with("[1"));
+}
+
+#[tokio::test]
+async fn route_that_is_about_to_close_sends_its_open_batch() {
+    for close in [Engine::flush, Engine::stop] {
+        let mut hook = Webhook::start("batch = { max_delay = '1m' }").await;
+        hook.send("t", &["1", "2"]).await;
+        hook.assert_silent().await;
+        close(&hook.table.route("r"));
+        hook.expect("[1,2]").await;
+    }
 }
 
 #[tokio::test]

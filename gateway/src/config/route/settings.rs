@@ -115,6 +115,7 @@ impl RouteDraft {
             },
             overflow: self.overflow(),
             spool: one_way.spool_plan(route.ack_on, store_is_durable),
+            accepts_losses: options.delivery == Some(DeliveryClass::AtMostOnce),
             refuses_in_order: self.sink.order != SinkOrder::Pipelined,
             lifetime: match (options.timeout, self.sink.forgets_unless) {
                 (Some(timeout), _) => Lifetime::Timeout(timeout.get()),

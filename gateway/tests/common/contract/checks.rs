@@ -206,7 +206,9 @@ pub(crate) async fn one_slow_worker(peer: &dyn Peer) {
     server.script.set_time_per_call(time_per_call).await;
     let url = peer.url(&server.address.to_string(), false);
     let (route_keys, broker_keys) = peer.call_keys(&url, "200ms");
-    let config = gateway.config().replace(&peer.route_keys(&url), &route_keys);
+    let config = gateway
+        .config()
+        .replace(&peer.route_keys(&url), &route_keys);
     gateway.set_config(&format!("{config}\n{broker_keys}"));
     let result = gateway.reload().await;
     assert!(matches!(result, ReloadResult::Applied { .. }), "{result:?}");

@@ -247,6 +247,26 @@ fn token_in_the_path_of_the_url_is_shown_nowhere() {
 }
 
 #[test]
+fn restart_keeps_the_qos_0_messages_that_wait_for_a_webhook() {
+    let server = Server::start();
+    server.answer("/in", 503, "");
+    let routes = "[[route]]\nname = 'post'\nfrom = { listener = 'mqtt', topic = '#' }
+        to = { broker = 'web', path = '/in' }";
+    let config = format!("drain_timeout = '1s'\n{MQTT}{}", server.config(routes));
+    let mut gateway = BlockingGateway::run(&config);
+    let mut device = gateway.client("device");
+    for _ in 0..3 {
+        device.send(0x30, b"\0\x01t\0x");
+    }
+    wait_until(|| gateway.get("routes/post")["received"] == 3);
+    drop(device);
+    gateway.stop();
+    server.answer("/in", 200, "");
+    gateway.start();
+    wait_until(|| gateway.get("routes/post")["delivered"] == 3);
+}
+
+#[test]
 fn keys_that_cannot_work_are_refused_with_the_reason() {
     const TABLES: &str = "broker = [
         { name = 'web', url = 'http://localhost' }, { name = 'plant', url = 'mqtt://localhost' },

@@ -38,7 +38,9 @@ fn shutdown_disconnects_a_broker_with_unacknowledged_messages() {
 
 #[test]
 fn shutdown_that_loses_a_message_exits_with_status_4() {
-    let (mut gateway, socket) = start_with_broker("drain_timeout = '2s'", "");
+    let (mut gateway, socket) = configure_with_broker("drain_timeout = '2s'", "");
+    gateway.edit("name = 'out'", "name = 'out'\ndelivery = 'at-most-once'");
+    gateway.start();
     drop(socket);
     let mut client = gateway.client("a");
     client.send(0x30, b"\0\x01t\0x");
@@ -47,6 +49,7 @@ fn shutdown_that_loses_a_message_exits_with_status_4() {
     gateway.terminate();
     assert_eq!(gateway.exit_code(), Some(4));
     assert_eq!(gateway.wait_for_log("LIF004")["dropped"], 1);
+    assert_eq!(gateway.wait_for_log("LIF016")["messages"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

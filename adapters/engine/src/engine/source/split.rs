@@ -395,7 +395,7 @@ impl Splitter {
                 break;
             }
         }
-        let lost = Outcome::Dropped(DropCause::QueueFull);
+        let lost = self.handle.ends.engine().lock().core.abandoned_outcome();
         self.remove(|message| !message.envelope.source_mode.redelivers(), &lost);
     }
 }

@@ -72,11 +72,9 @@ impl RouteCore {
 
     /// Removes a source and discards its backlog. Its admitted messages are still delivered.
     pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
+        self.store_backlog(id, now);
         let source = self.sources.remove(id);
-        let lost = Outcome::Dropped(match self.phase {
-            Phase::Running => DropCause::QueueFull,
-            Phase::Draining | Phase::Closed => DropCause::Shutdown,
-        });
+        let lost = self.abandoned_outcome();
         for message in source.backlog {
             if !message.envelope.source_mode.redelivers() {
                 self.discard(1, message.envelope.payload.len() as u64, &lost, now);
@@ -88,6 +86,14 @@ impl RouteCore {
         if source.entries > 0 {
             self.entries.detach_source(id);
         }
+    }
+
+    /// Returns the outcome of a message that is lost because its source has ended.
+    pub(crate) const fn abandoned_outcome(&self) -> Outcome {
+        Outcome::Dropped(match self.phase {
+            Phase::Running => DropCause::QueueFull,
+            Phase::Draining | Phase::Closed => DropCause::Shutdown,
+        })
     }
 
     /// Moves `batch` to the end of a source's backlog, and admits what fits.
@@ -142,6 +148,13 @@ impl RouteCore {
     /// Drops the at-most-once messages in a backlog, which the source's flow control does not
     /// limit, except the first `keep`.
     pub(crate) fn shed(&mut self, id: SourceId, keep: usize, now: Instant) -> usize {
+        // A source that keeps nothing is about to end.
+        let outcome = if keep == 0 {
+            self.store_backlog(id, now);
+            self.abandoned_outcome()
+        } else {
+            Outcome::Dropped(DropCause::QueueFull)
+        };
         let plan = self.settings.plan;
         let mut seen = 0;
         let shed = self.sources.remove_from_backlog(id, |message| {
@@ -157,7 +170,6 @@ impl RouteCore {
             seen += 1;
             seen > keep
         });
-        let outcome = Outcome::Dropped(DropCause::QueueFull);
         for message in &shed {
             self.discard(1, message.envelope.payload.len() as u64, &outcome, now);
             self.sources
@@ -261,7 +273,7 @@ impl RouteCore {
         if self.epoch == 0 {
             return Admission::Wait;
         }
-        if self.phase == Phase::Closed {
+        if self.phase == Phase::Closed || self.controls.shutdown.returns(message, &self.settings) {
             return Admission::Finish(Outcome::Unavailable);
         }
         // The holder of a lock may renumber the rows, so no sequence number may be assigned.
@@ -292,6 +304,23 @@ impl RouteCore {
             Guarantee::AtMostOnce => self.admit_at_most_once(applicant, now),
             Guarantee::BestEffort => self.admit_best_effort(applicant, now),
         };
+        let is_left_out = match admission {
+            Admission::Wait | Admission::PassTurn => true,
+            Admission::Finish(Outcome::Dropped(_)) => self.settings.overflow == Overflow::Block,
+            _ => false,
+        };
+        // A source that has to wait would drop its next messages.
+        if is_left_out
+            && self
+                .controls
+                .shutdown
+                .stores_pending(message, &self.settings)
+        {
+            return match message.verdict {
+                Some(_) => self.admit_decided(applicant),
+                None => self.spill_if_room(SpoolReason::Shutdown, applicant),
+            };
+        }
         // A source that waits by choice must not keep the others from the spool.
         let others_spool = self.settings.spool.takes_late() && !options.when_slow.follows_plan();
         match admission {
@@ -364,7 +393,7 @@ impl RouteCore {
             // The other sites would wait for each row of a site's waiting key. So that message is
             // queued, and written at the next tick.
             SpoolReason::BlocksOthers if applicant.message.sender.is_site() => None,
-            reason @ (SpoolReason::BlocksOthers | SpoolReason::Late) => {
+            reason @ (SpoolReason::BlocksOthers | SpoolReason::Late | SpoolReason::Shutdown) => {
                 Some(self.spill_if_room(reason, applicant))
             }
         }
@@ -467,7 +496,7 @@ impl RouteCore {
         self.is_paused() || self.halted || self.dead_letters.is_store_full()
     }
 
-    fn admit(
+    pub(super) fn admit(
         &mut self,
         id: SourceId,
         mut message: PendingMessage,
@@ -514,6 +543,9 @@ impl RouteCore {
             (Admission::Spill(reason), None) => {
                 if !self.sources.options(id).when_slow.follows_plan() {
                     self.backlog.use_shared_row();
+                }
+                if reason == SpoolReason::Shutdown {
+                    self.entries[index].limit_stored_lifetime(now);
                 }
                 self.spill(index, reason);
             }

@@ -129,10 +129,15 @@ impl RouteCore {
         // After a crash, the spool is sent before anything that a source redelivers. To keep the
         // order, a message therefore never gets a row before the earlier ones of its key.
         let key = self.entries[index].key;
-        if reason == SpoolReason::Late {
-            self.request_rows_before(index);
-        } else if !std::mem::replace(&mut self.key_mut(key).has_rows, true) {
-            self.request_rows(|entry| entry.key == key);
+        match reason {
+            SpoolReason::Late => self.request_rows_before(index),
+            SpoolReason::BlocksOthers => {
+                if !std::mem::replace(&mut self.key_mut(key).has_rows, true) {
+                    self.request_rows(|entry| entry.key == key);
+                }
+            }
+            // The earlier ones may still be delivered, and are otherwise stored before the exit.
+            SpoolReason::Shutdown => {}
         }
         let entry = &self.entries[index];
         let has_sender = !self.settings.spool.lets_pass(entry.guarantee);

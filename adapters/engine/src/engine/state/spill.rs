@@ -7,7 +7,8 @@
 //! | [`BlocksOthers`](SpoolReason::BlocksOthers) | its ordering key holds up other keys |
 //!
 //! Some events write messages without asking: a [spool lock](super::spool_lock), a
-//! [report's interval](super::report), and a [stall](super::timers) of fifteen minutes.
+//! [report's interval](super::report), a [stall](super::timers) of fifteen minutes, and a
+//! [shutdown](super::shutdown).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,6 +35,8 @@ pub(super) enum SpoolReason {
     Late,
     /// Its ordering key holds up others. The earlier messages of that key are written too.
     BlocksOthers,
+    /// The process stops before the route could admit it. See [`shutdown`](super::shutdown).
+    Shutdown,
 }
 
 /// The period in which a route spools messages as they arrive.

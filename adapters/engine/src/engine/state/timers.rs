@@ -188,7 +188,8 @@ impl RouteCore {
         }
         self.dequeue(index, now);
         let envelope = &self.entries[index].envelope;
-        let is_forgotten = matches!(self.settings.lifetime, Lifetime::ShortUnless(_))
+        // The gateway has chosen this deadline, because the sender accepts a loss.
+        let is_forgotten = !matches!(self.settings.lifetime, Lifetime::Timeout(_))
             && self.entries[index].guarantee == Guarantee::BestEffort
             && self.entries[index].deadline().is_some_and(|at| at <= now);
         if envelope.is_expired(now) || is_forgotten || self.settings.is_tick(envelope) {

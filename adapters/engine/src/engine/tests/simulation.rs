@@ -116,7 +116,11 @@ fn simulation_detects_injected_faults() {
             Promise::KeysDoNotWaitForEachOther,
             0,
         ),
-        (Fault::PauseStopsOnlyTheInput, Promise::PauseStopsTheRoute, 1),
+        (
+            Fault::PauseStopsOnlyTheInput,
+            Promise::PauseStopsTheRoute,
+            1,
+        ),
         (
             Fault::NewestIsDropped,
             Promise::DropsOnlyTheOldestWhenFull,

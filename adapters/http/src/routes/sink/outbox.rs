@@ -40,6 +40,8 @@ pub(super) struct Outbox {
     /// The positions in `queue` that `pop` has selected.
     selected: Vec<usize>,
     pub(super) is_ordered: bool,
+    /// Whether a batch is due at once.
+    pub(super) is_flushing: bool,
     max_messages: usize,
     max_bytes: usize,
     max_delay: Duration,
@@ -53,6 +55,7 @@ impl Outbox {
             skipped: FxHashSet::default(),
             selected: Vec::new(),
             is_ordered,
+            is_flushing: false,
             max_messages: batch.map_or(1, |batch| batch.max_messages.get()),
             max_bytes: batch.map_or(usize::MAX, |batch| batch.max_bytes.get()),
             max_delay: batch.map_or(Duration::ZERO, |batch| batch.max_delay.get()),
@@ -69,14 +72,19 @@ impl Outbox {
     }
 
     /// Takes the oldest message that can be sent, with the later ones that fit into its request.
-    pub(super) fn pop(&mut self, may_send: impl Fn(&Delivery) -> bool, now: Instant) -> NextRequest {
+    pub(super) fn pop(
+        &mut self,
+        may_send: impl Fn(&Delivery) -> bool,
+        now: Instant,
+    ) -> NextRequest {
         self.skipped.clear();
         self.selected.clear();
         // One byte for each separator, and one for the end of an array.
         let mut bytes = 1;
         let mut is_full = false;
         for (index, (delivery, target)) in self.queue.iter().enumerate() {
-            let is_behind = self.busy.contains(&delivery.key) || self.skipped.contains(&delivery.key);
+            let is_behind =
+                self.busy.contains(&delivery.key) || self.skipped.contains(&delivery.key);
             if is_behind || !may_send(delivery) {
                 continue;
             }
@@ -98,7 +106,7 @@ impl Outbox {
             return NextRequest::None;
         };
         let due = oldest.envelope.received_at + self.max_delay;
-        if !is_full && now < due {
+        if !is_full && !self.is_flushing && now < due {
             return NextRequest::At(due);
         }
         let target = target.clone();

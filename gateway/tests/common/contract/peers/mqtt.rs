@@ -7,7 +7,8 @@ use tokio::io::AsyncReadExt as _;
 use tokio::task::JoinSet;
 use weida_engine::BoxFuture;
 use weida_mqtt::codec::{
-    Ack, Connack, Decoded, Decoder, Encoder, Limits, Packet, QoS, ReasonCode, Suback, Utf8Bytes, Version,
+    Ack, Connack, Decoded, Decoder, Encoder, Limits, Packet, QoS, ReasonCode, Suback, Utf8Bytes,
+    Version,
 };
 
 use super::{Peer, Stream, close, listen, write};

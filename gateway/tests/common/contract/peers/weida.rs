@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use weida::{
-    Acknowledgement, Binding, ClientTrust, Identity, IncomingTransfer, PeerIdentity, REFUSED_LEVEL,
-    IncomingRequest, Runtime, RuntimeConfig, ServerTls, TransferMeta, codes,
+    Acknowledgement, Binding, ClientTrust, Identity, IncomingRequest, IncomingTransfer,
+    PeerIdentity, REFUSED_LEVEL, Runtime, RuntimeConfig, ServerTls, TransferMeta, codes,
 };
 use weida_engine::BoxFuture;
 

@@ -544,8 +544,14 @@ impl World {
 
     fn shut_down(&mut self) {
         self.record(Event::Operator(OperatorEvent::ShuttingDown));
-        self.core.drain();
+        self.core.stop();
         self.advance(Duration::from_secs(1));
+        self.core.start_storing();
+        self.settle();
+        for _ in 0..self.random.random_range(0..4) {
+            self.run_store();
+            self.settle();
+        }
         self.core.close(false, self.now);
         self.settle();
         while !self.calls.is_empty() {

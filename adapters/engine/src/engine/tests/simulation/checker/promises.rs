@@ -265,12 +265,13 @@ impl Checker {
             || self.process.newest_sent[message.sender] < Some(copy)
     }
 
-    /// §5: an at-most-once message is spooled only behind an earlier one of its key.
+    /// §5: an at-most-once message is spooled only behind an earlier one of its key, or at a shutdown.
     fn live_messages_pass_the_spool(&self, event: Event) -> bool {
         let Event::Store(StorageEvent::Spooled(copy)) = event else {
             return true;
         };
         !self.message(copy).is_at_most_once
+            || self.process.is_shutting_down
             || self.copies[copy].follows_key
             || self.process.has_unknown_rows
     }
