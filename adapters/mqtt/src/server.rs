@@ -333,6 +333,9 @@ impl ServerTask {
             finishing.wait().await;
         }
         while route_tasks.join_next().await.is_some() {}
+        for session in sessions.all() {
+            session.outbound().store_qos0();
+        }
         stop_writer.cancel();
         let last = timeout_at(
             deadline.max(Instant::now() + MIN_FLUSH_TIMEOUT),

@@ -52,7 +52,8 @@ pub struct ListenerMqtt {
     /// The principals whose full queue may block publishers, with `queue_full = "block"`. For all
     /// others, the newest message is dropped.
     pub queue_block_for: Vec<Parsed<PrincipalPattern>>,
-    /// Also queues QoS 0 messages for disconnected clients.
+    /// Also queues QoS 0 messages for disconnected clients. Those of a stored session outlast a
+    /// restart, but not a crash.
     pub queue_qos0: bool,
     /// Listeners of one group share their sessions, and their clients can exchange messages.
     #[default("default".to_owned())]

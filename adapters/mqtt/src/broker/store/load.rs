@@ -431,8 +431,8 @@ struct SharedBody {
     message: Weak<Message>,
 }
 
-/// Assigns loaded copies to their queues. Only copies that may be in flight or belong to a shared
-/// subscription are loaded in full; the rest stay in the store.
+/// Assigns loaded copies to their queues. Only copies that may be in flight, have QoS 0 or belong to
+/// a shared subscription are loaded in full; the rest stay in the store.
 struct CopyLoader<'a> {
     clock: &'a StoreClock,
     contents: HashMap<u64, SharedBody>,
@@ -476,7 +476,9 @@ impl CopyLoader<'_> {
             Some(first_unsent) => seq < first_unsent,
             None => self.presumed_sent_bytes < MAX_PRESUMED_SENT_BYTES,
         };
-        let in_memory = table == Table::Group || pubrec_received || sent || share.is_some();
+        let is_qos0 = row.qos == 0;
+        let in_memory =
+            table == Table::Group || pubrec_received || sent || share.is_some() || is_qos0;
         let message = match row.body {
             QueueBody::Released => Arc::clone(&self.placeholder),
             QueueBody::Own(row) => {

@@ -84,6 +84,45 @@ async fn restored_offline_session_receives_new_messages() {
 }
 
 #[tokio::test]
+async fn queued_qos0_messages_outlast_restarts_and_leave_no_rows() {
+    let mut config = persistent_config();
+    config.listeners[0].options.mqtt.queue_qos0 = true;
+    let disk = Disk::new();
+    let mut server = TestServer::with_disk(config.clone(), &disk).await;
+    for id in ["r1", "r2"] {
+        let mut reader = Client::connect(server.addr, persistent_options(id)).await;
+        reader.subscribe("x", QOS1).await;
+    }
+    server.wait_offline(2).await;
+    for payload in [b"1", b"2"] {
+        let mut client = server.client("p").await;
+        let unacknowledged = message("x", payload, QoS::AtMostOnce);
+        client.publish_with(unacknowledged).await;
+        client.publish_acked("x", payload).await;
+        server.stop().await;
+        server = TestServer::with_disk(config.clone(), &disk).await;
+    }
+    for id in ["r1", "r2"] {
+        let mut reader = Client::connect(server.addr, persistent_options(id)).await;
+        let mut at_most_once = Vec::new();
+        for _ in 0..4 {
+            let received = reader.next_message().await;
+            if received.qos == QOS1 {
+                reader.acknowledge(&received).await;
+            } else {
+                at_most_once.push(received.payload);
+            }
+        }
+        assert_eq!(at_most_once, ["1", "2"]);
+        let is_read = || server.metrics.queue_messages.get() <= if id == "r1" { 2 } else { 0 };
+        wait_for("the acknowledgements", is_read).await;
+    }
+    server.stop().await;
+    let copies = disk.0.scan(Table::Queue.all(), 9).await.unwrap();
+    assert!(copies.is_empty(), "{copies:?}");
+}
+
+#[tokio::test]
 async fn qos2_exchange_survives_a_crash_at_each_step() {
     let disk = Disk::new();
     let server = TestServer::with_disk(persistent_config(), &disk).await;

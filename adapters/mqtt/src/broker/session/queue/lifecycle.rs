@@ -19,12 +19,20 @@ impl OutboundQueue {
     /// and the first `window` copies are assumed to have been.
     pub(crate) fn restore(
         &mut self,
-        copies: Vec<(BacklogEntry, bool)>,
+        mut copies: Vec<(BacklogEntry, bool)>,
         sent: Option<u64>,
         window: usize,
     ) {
         self.client = ClientState::Offline;
         self.metrics.sessions_offline.add(1);
+        let is_qos0 = |(entry, _): &mut (BacklogEntry, bool)| matches!(entry, BacklogEntry::InMemory(copy) if copy.qos == QoS::AtMostOnce);
+        for (entry, _) in copies.extract_if(.., is_qos0) {
+            if let BacklogEntry::InMemory(mut copy) = entry {
+                // With a row, a crash could make the copy arrive twice.
+                self.persister.unstore_copy(&mut copy);
+                self.push(copy, None);
+            }
+        }
         let sent = sent.unwrap_or_else(|| match copies.get(window) {
             Some((first_unsent, _)) => first_unsent.seq(),
             None => copies.last().map_or(0, |(last, _)| last.seq() + 1),
@@ -53,6 +61,20 @@ impl OutboundQueue {
             }
         }
         self.update_gauges();
+    }
+
+    /// Stores the QoS 0 copies of an offline client at shutdown. They have rows only until the next
+    /// start.
+    pub(crate) fn store_qos0(&mut self) {
+        if !self.limits.qos0_offline || !self.persister.is_durable() {
+            return;
+        }
+        self.qos0_bytes = 0;
+        for mut copy in self.qos0.take() {
+            self.reservation.release(&copy.message);
+            copy.share = None;
+            self.assign_seq(&mut copy);
+        }
     }
 
     /// Starts a read from the store if one is needed and has room. Returns the sequence numbers to
