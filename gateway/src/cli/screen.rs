@@ -157,10 +157,10 @@ pub(super) fn state_style(state: &str) -> Style {
         "ready" | "standby" | "flowing" | "running" | "connected" | "listening" | "online" => {
             AnsiColor::Green.on_default()
         }
-        "degraded" | "warning" | "waiting" | "connecting" | "retrying" | "blocked" | "paused" => {
+        "degraded" | "warning" | "waiting" | "connecting" | "blocked" | "paused" => {
             AnsiColor::Yellow.on_default()
         }
-        "unready" | "critical" | "failing" | "broken" | "offline" | "silent" => {
+        "unready" | "critical" | "retrying" | "failing" | "broken" | "offline" | "silent" => {
             AnsiColor::Red.on_default()
         }
         _ => Style::new(),

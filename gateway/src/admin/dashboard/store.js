@@ -209,7 +209,7 @@ export const sum = (numbers) => numbers.reduce((all, number) => all + number, 0)
 export const droppedTotal = (route) => sum(Object.values(route.dropped));
 
 /** Ranks the conditions that are problems. */
-export const SEVERITY = { broken: 5, failing: 4, blocked: 3, retrying: 2, dropping: 1 };
+export const SEVERITY = { broken: 5, retrying: 4, failing: 3, blocked: 2, dropping: 1 };
 
 /** Returns a route's state, or `dropping` if it is running but has recently dropped messages. */
 export const condition = (route) =>

@@ -102,8 +102,8 @@ const OUTCOME_COLORS = {
   delivered: "flowing",
   spooled: "paused",
   filtered: "idle",
-  waiting: "retrying",
-  returned: "retrying",
+  waiting: "blocked",
+  returned: "blocked",
 };
 
 function payloadText(sample) {
