@@ -23,6 +23,7 @@ mod queue_reservation;
 pub(crate) mod replay;
 mod shares;
 mod slots;
+mod spills;
 pub(crate) mod stored_key;
 mod subscriptions;
 mod table;
@@ -358,6 +359,9 @@ impl Session {
         pushed: PushResult,
         wakes: Option<&mut WakeList>,
     ) -> (EnqueueResult, JournalToken) {
+        if pushed.needs_spill {
+            self.deadlines.spills.add(self);
+        }
         match wakes {
             _ if pushed.enqueued == EnqueueResult::EndSession => self.overflow(),
             // Another publisher may have deferred the wake-up for longer than the queue can absorb.

@@ -7,6 +7,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::TableKey;
+use super::spills::PendingSpills;
 
 /// The next deadline of each offline session, in time order.
 #[derive(Debug, Default)]
@@ -14,6 +15,8 @@ pub(super) struct Deadlines {
     due: Mutex<BTreeMap<(Instant, u64), TableKey>>,
     /// Notified when a new deadline becomes the earliest.
     earlier: Notify,
+    /// The sessions that are due at the next commit.
+    pub(super) spills: PendingSpills,
 }
 
 impl Deadlines {

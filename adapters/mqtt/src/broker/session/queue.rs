@@ -76,6 +76,8 @@ pub(super) struct PushResult {
     pub(super) wake: bool,
     /// The queue is filling up, so the wake-up must not be deferred.
     pub(super) urgent: bool,
+    /// The client is offline, and the copy must be spilled when it is committed.
+    pub(super) needs_spill: bool,
 }
 
 impl PushResult {
@@ -84,6 +86,7 @@ impl PushResult {
         commit: JournalToken::COMMITTED,
         wake: false,
         urgent: false,
+        needs_spill: false,
     };
 }
 
@@ -109,6 +112,8 @@ pub(crate) struct OutboundQueue {
     unsent: Backlog,
     /// Whether a read from the store is in progress.
     is_loading: bool,
+    /// Whether the session is listed for a spill after the next commit.
+    is_spill_pending: bool,
     /// Lower bound on the earliest expiry in `unsent`.
     next_expiry: Option<Instant>,
     /// Like `next_expiry`, for the copies that were stored before this boot.
@@ -177,6 +182,7 @@ impl OutboundQueue {
             qos0_bytes: 0,
             unsent: Backlog::new(limits.cache),
             is_loading: false,
+            is_spill_pending: false,
             next_expiry: None,
             next_provisional_expiry: None,
             next_seq: 0,
@@ -286,6 +292,7 @@ impl OutboundQueue {
             wake: !std::mem::replace(&mut self.was_woken, true),
             urgent: enqueued != EnqueueResult::Queued
                 && !std::mem::replace(&mut self.was_woken_urgently, true),
+            needs_spill: self.request_spill(),
         }
     }
 
@@ -324,6 +331,7 @@ impl OutboundQueue {
             commit,
             wake: !std::mem::replace(&mut self.was_woken, true),
             urgent: false,
+            needs_spill: false,
         })
     }
 
@@ -405,10 +413,17 @@ impl OutboundQueue {
             if self.drop_expired(copy.message.received_at()) {
                 continue;
             }
-            if can_wait && fits_queue && self.is_worth_a_wait(&copy) {
+            let offline = self.client == ClientState::Offline;
+            // Other stored queues give their memory back with the next commit.
+            let awaits_commit = offline && within_limits && self.persister.is_durable();
+            let should_wait = if awaits_commit {
+                self.may_hold(&copy)
+            } else {
+                fits_queue && self.is_worth_a_wait(&copy)
+            };
+            if can_wait && should_wait {
                 return Err(copy);
             }
-            let offline = self.client == ClientState::Offline;
             match full {
                 QueueFull::DropNewest => {
                     self.count_overflow(full);

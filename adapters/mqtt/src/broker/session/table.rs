@@ -168,8 +168,14 @@ impl SessionTable {
         self.stripes.iter().map(|stripe| stripe.lock().len()).sum()
     }
 
-    /// Expires sessions and publishes delayed wills. Never returns.
+    /// Expires sessions, publishes delayed wills and spills the queues of offline sessions. Never
+    /// returns.
     pub(crate) async fn run_deadlines(&self) {
+        let spills = self.deadlines.spills.run(self.journal());
+        tokio::join!(self.run_timers(), spills);
+    }
+
+    async fn run_timers(&self) {
         loop {
             let (number, key) = self.deadlines.next().await;
             self.on_due(number, &key);

@@ -116,6 +116,41 @@ async fn waits_once_for(filter: &str) {
 }
 
 #[tokio::test]
+async fn messages_for_an_offline_fleet_move_to_the_store() {
+    const DEVICES: usize = 20;
+    let mut config = persistent_config();
+    // This has room for a third of the messages.
+    config.limits.max_held_bytes = Size::new(1 << 20);
+    let server = TestServer::with_disk(config, &Disk::new()).await;
+    let names = Vec::from_iter((0..DEVICES).map(|number| format!("device-{number}")));
+    for name in &names {
+        let mut device = Client::connect(server.addr, persistent_options(name)).await;
+        device.subscribe(name, QoS::AtLeastOnce).await;
+        device.disconnect(ReasonCode::Success).await;
+    }
+    server.wait_offline(DEVICES as u64).await;
+    let mut office = server.client("office").await;
+    for name in &names {
+        office
+            .publish(name, &vec![0; 100_000], QoS::AtLeastOnce)
+            .await;
+    }
+    for _ in &names {
+        assert_eq!(office.puback().await.1, ReasonCode::Success);
+    }
+    assert_eq!(server.metrics.queue_dropped(QueueFull::DropNewest).get(), 0);
+    let account = account(&server);
+    wait_for("the memory is free", || {
+        account.held(Resource::Buffers) == 0
+    })
+    .await;
+    for name in &names {
+        let mut device = Client::connect(server.addr, persistent_options(name)).await;
+        receive(&mut device, 1).await;
+    }
+}
+
+#[tokio::test]
 async fn copies_for_clients_that_do_not_read_stay_within_the_budget() {
     const DEVICES: usize = 40;
     for bytes in [1000, 30_000, 200_000] {

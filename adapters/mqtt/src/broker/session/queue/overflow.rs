@@ -56,10 +56,29 @@ impl OutboundQueue {
     }
 
     /// Spills the committed copies of an absent client, down to the least allowance.
-    pub(super) fn spill_if_offline(&mut self) {
-        if self.client == ClientState::Offline {
-            while self.reservation.referenced > SMALL_BYTES && self.spill_one() {}
+    pub(in crate::broker::session) fn spill_if_offline(&mut self) {
+        while self.exceeds_offline_allowance() && self.spill_one() {}
+    }
+
+    fn exceeds_offline_allowance(&self) -> bool {
+        self.client == ClientState::Offline && self.reservation.referenced > SMALL_BYTES
+    }
+
+    /// Returns whether the session has to be listed for a spill after the next commit.
+    pub(super) fn request_spill(&mut self) -> bool {
+        if self.is_spill_pending || !self.exceeds_offline_allowance() {
+            return false;
         }
+        self.is_spill_pending = self.persister.is_durable();
+        self.is_spill_pending
+    }
+
+    /// Returns the token after which the present copies can be spilled. A later copy lists the session
+    /// again.
+    pub(in crate::broker::session) fn start_spill(&mut self) -> JournalToken {
+        self.is_spill_pending = false;
+        let commits = self.unsent.in_memory().map(|copy| copy.commit);
+        commits.fold(JournalToken::COMMITTED, JournalToken::max)
     }
 
     /// Spills one more copy to free memory. Returns `false` if none can be spilled.

@@ -49,12 +49,17 @@ impl OutboundQueue {
     /// Returns whether the publisher of `copy` should wait if there is no memory for it: the client
     /// reads, and its backlog is below three quarters of its limit.
     pub(crate) fn is_worth_a_wait(&self, copy: &MessageCopy) -> bool {
+        let is_short = !is_above(self.qos0_bytes + self.unacked_bytes, self.limits.bytes, 6);
+        self.is_responsive() && is_short && self.may_hold(copy)
+    }
+
+    /// Returns whether `copy` may stay with its publisher for a while.
+    pub(super) fn may_hold(&self, copy: &MessageCopy) -> bool {
         // The publisher's packet identifier is stored at once. After a crash, its resend would count
         // as a duplicate, although the copy was not stored yet.
         let must_store_now =
             copy.message.publish().qos == QoS::ExactlyOnce && self.persister.is_durable();
-        let is_short = !is_above(self.qos0_bytes + self.unacked_bytes, self.limits.bytes, 6);
-        self.is_responsive() && is_short && !self.has_waited_out && !must_store_now
+        !self.has_waited_out && !must_store_now
     }
 
     /// Returns whether `copy` has to wait behind those of other publishers.
