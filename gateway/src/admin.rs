@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | Endpoints and their description | `handlers`, [`description`], `problem`, `paging` |
 //! | Dashboard | `dashboard` |
-//! | Authentication and roles | `access` |
+//! | Authentication and roles | `access`, `recipient` |
 //! | Connections and TLS | `listener`, `socket`, `tls` |
 //! | Actions that outlive their connection | `pending_actions` |
 //!
@@ -27,6 +27,7 @@ mod openapi;
 mod paging;
 mod pending_actions;
 pub(crate) mod problem;
+pub(crate) mod recipient;
 mod requests;
 mod socket;
 mod tls;
@@ -332,6 +333,12 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
     } else {
         Router::new()
     };
+    let own_ids = state.config().map(|config| {
+        let gateway = &config.gateway;
+        let file = &config.loaded.input.file;
+        recipient::ids(Some(file), &gateway.name, &gateway.data_dir)
+    });
+    let own_ids = Arc::from(own_ids.unwrap_or_default());
     access
         .guard_probes(&state, probes)
         .merge(dashboard_files)
@@ -345,6 +352,7 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
             Problem::new(status, code, "method not allowed")
         })
         .layer(DefaultBodyLimit::max(MAX_BODY))
+        .layer(from_fn_with_state(own_ids, recipient::check))
         .layer(from_fn_with_state(
             Arc::clone(&state),
             requests::count_request,

@@ -14,6 +14,7 @@ mod dead_letter;
 mod demo;
 mod draft;
 mod exit;
+mod file_changes;
 mod http;
 mod identity;
 mod idle;

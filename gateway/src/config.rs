@@ -44,7 +44,7 @@ pub use self::limits::{MemoryLimits, check_series, summary};
 pub(crate) use self::load::load_for_reload;
 pub use self::load::{
     AdminLocation, ConfigFiles, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location,
-    credential_files, load, load_files, load_for_start, load_offline, load_text,
+    credential_files, load, load_files, load_for_start, load_offline, load_text, written_settings,
 };
 pub(crate) use self::machine::{ControlGroup, limiting_group};
 pub(crate) use self::peers::is_peer_name;

@@ -14,10 +14,11 @@ use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 use zeroize::Zeroizing;
 
-use super::http::{self, AdminEndpoint, HttpError, HttpResponse, Method, TlsFiles};
+use super::http::{self, AdminEndpoint, Headers, HttpError, HttpResponse, Method, TlsFiles};
 use super::ports::reachable;
 use super::{CONNECTION_OPTIONS, Exit, GlobalArgs, config_input, serving, terminal};
-use crate::config::{Secret, admin_location, token_digest};
+use crate::admin::recipient;
+use crate::config::{AdminLocation, Secret, admin_location, token_digest};
 
 /// The arguments that select a gateway.
 #[derive(Debug, Default, Args)]
@@ -49,7 +50,7 @@ impl AdminArgs {
         }
     }
 
-    /// Returns whether the arguments name a gateway, or the configured one accepts a connection.
+    /// Returns whether the arguments name a gateway, or the one of the configuration runs.
     pub(super) fn finds_gateway(&self, global: &GlobalArgs) -> bool {
         const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -57,12 +58,16 @@ impl AdminArgs {
             return true;
         }
         let admin = admin_location(&config_input(global.running_config_file()));
-        admin
+        let accepts_connection = admin
             .socket
             .is_some_and(|socket| std::os::unix::net::UnixStream::connect(socket).is_ok())
             || admin
                 .bind
-                .is_ok_and(|bind| TcpStream::connect_timeout(&reachable(bind), TIMEOUT).is_ok())
+                .is_ok_and(|bind| TcpStream::connect_timeout(&reachable(bind), TIMEOUT).is_ok());
+        let is_other = |client: AdminClient| {
+            matches!(client.get("/livez"), Err(HttpError::OtherGateway { .. }))
+        };
+        accepts_connection && !AdminClient::new(global, self).is_ok_and(is_other)
     }
 }
 
@@ -70,33 +75,60 @@ impl AdminArgs {
 pub(super) struct AdminClient {
     endpoint: AdminEndpoint,
     pub(super) token: Option<Zeroizing<String>>,
+    /// The file in which the endpoint was found. `None` with `--url`.
+    pub(super) file: Option<PathBuf>,
+    /// The IDs of that file's gateway. Any other gateway rejects the requests.
+    recipient: Option<String>,
 }
 
 impl AdminClient {
     pub(super) fn new(global: &GlobalArgs, args: &AdminArgs) -> Result<Self, Exit> {
         let token = args.token_file.as_deref().map(read_token).transpose()?;
-        let (endpoint, configured_token) = match &args.url {
-            Some(url) => (AdminEndpoint::Url(url.clone(), args.tls.clone()), None),
-            None => from_config(global, &args.tls)?,
+        let mut client = match &args.url {
+            Some(url) => Self::at(AdminEndpoint::Url(url.clone(), args.tls.clone())),
+            None => Self::of_file(global.running_config_file(), &args.tls)?,
         };
-        if let AdminEndpoint::Url(url, _) = &endpoint
+        if let AdminEndpoint::Url(url, _) = &client.endpoint
             && let Err(error) = http::host(url)
         {
             terminal::fail(&error);
             return Err(Exit::Usage);
         }
-        Ok(Self {
+        client.token = token.or(client.token);
+        Ok(client)
+    }
+
+    /// Creates a client without a token for whichever gateway is at `endpoint`.
+    const fn at(endpoint: AdminEndpoint) -> Self {
+        Self {
             endpoint,
-            token: token.or(configured_token),
-        })
+            token: None,
+            file: None,
+            recipient: None,
+        }
     }
 
     /// Creates a client for the admin socket at `path`, which needs no token.
     pub(super) const fn at_socket(path: PathBuf) -> Self {
-        Self {
-            endpoint: AdminEndpoint::Socket(path),
-            token: None,
-        }
+        Self::at(AdminEndpoint::Socket(path))
+    }
+
+    /// Creates a client for the gateway of `file`. Only `[admin]` and `[gateway]` must be valid.
+    fn of_file(file: PathBuf, tls: &TlsFiles) -> Result<Self, Exit> {
+        let admin = admin_location(&config_input(file.clone()));
+        let token = admin.token.as_ref().and_then(client_token);
+        let own_file = if admin.overrides_data_dir {
+            None
+        } else {
+            Some(&*file)
+        };
+        let ids = recipient::ids(own_file, &admin.gateway.name, &admin.gateway.data_dir);
+        Ok(Self {
+            endpoint: find_endpoint(&file, admin, tls)?,
+            token,
+            file: Some(file),
+            recipient: Some(ids.join(" ")),
+        })
     }
 
     pub(super) const fn endpoint(&self) -> &AdminEndpoint {
@@ -108,8 +140,14 @@ impl AdminClient {
     }
 
     fn request(&self, method: Method<'_>, path: &str) -> Result<HttpResponse, HttpError> {
-        let token = self.token.as_ref().map(|token| token.as_str());
-        http::request(&self.endpoint, method, path, token)
+        http::request(&self.endpoint, method, path, self.headers())
+    }
+
+    fn headers(&self) -> Headers<'_> {
+        Headers {
+            token: self.token.as_ref().map(|token| token.as_str()),
+            recipient: self.recipient.as_deref(),
+        }
     }
 
     /// Returns the JSON response to a request.
@@ -143,9 +181,8 @@ impl AdminClient {
         path: &str,
         mut on_line: impl FnMut(&Value) -> ControlFlow<T>,
     ) -> Result<T, Exit> {
-        let token = self.token.as_ref().map(|token| token.as_str());
         let parse = |line: &[u8]| on_line(&serde_json::from_slice(line).unwrap_or_default());
-        let result = http::read_lines(&self.endpoint, path, token, parse)
+        let result = http::read_lines(&self.endpoint, path, self.headers(), parse)
             .map_err(|error| self.report_unreachable(&error))?;
         result.map_err(
             |response| match serde_json::from_str::<Value>(&response.body) {
@@ -249,6 +286,14 @@ impl AdminClient {
 
     pub(super) fn report_unreachable(&self, error: &HttpError) -> Exit {
         terminal::fail(error);
+        if let (HttpError::OtherGateway { .. }, Some(file)) = (error, &self.file) {
+            terminal::note(format!(
+                "it does not belong to {}, so nothing was done: start the gateway of that file, or \
+                 select the other one with --config or --url",
+                file.display()
+            ));
+            return Exit::Unreachable;
+        }
         terminal::note(format!(
             "no gateway is reachable at {}: check that it is running, and compare the address \
              with `admin.bind` and its startup log",
@@ -323,19 +368,12 @@ pub(super) fn client_token(token: &Secret) -> Option<Zeroizing<String>> {
     is_token.then(|| Zeroizing::new(token.expose().to_owned()))
 }
 
-/// Finds the gateway and its token in the configuration: the admin socket if it accepts a
-/// connection, otherwise the admin address. The rest of the file may be invalid.
-fn from_config(
-    global: &GlobalArgs,
-    tls: &TlsFiles,
-) -> Result<(AdminEndpoint, Option<Zeroizing<String>>), Exit> {
-    let file = global.running_config_file();
-    let admin = admin_location(&config_input(file.clone()));
-    let token = admin.token.as_ref().and_then(client_token);
+/// Returns the admin socket if it accepts a connection, and otherwise the admin address.
+fn find_endpoint(file: &Path, admin: AdminLocation, tls: &TlsFiles) -> Result<AdminEndpoint, Exit> {
     if let Some(socket) = admin.socket
         && std::os::unix::net::UnixStream::connect(&socket).is_ok()
     {
-        return Ok((AdminEndpoint::Socket(socket), token));
+        return Ok(AdminEndpoint::Socket(socket));
     }
     let bind = admin.bind.map_err(|report| {
         terminal::report(&report);
@@ -345,7 +383,7 @@ fn from_config(
         Exit::InvalidConfig
     })?;
     let bind = if bind.port() == 0 {
-        serving::announced_admin(&file).ok_or_else(|| {
+        serving::announced_admin(file).ok_or_else(|| {
             terminal::usage(
                 "`admin.bind` has port 0, so the port is unknown: pass --url with the address \
                  from the gateway's startup log",
@@ -357,5 +395,5 @@ fn from_config(
 
     let scheme = if admin.uses_tls { "https" } else { "http" };
     let url = format!("{scheme}://{}", reachable(bind));
-    Ok((AdminEndpoint::Url(url, tls.clone()), token))
+    Ok(AdminEndpoint::Url(url, tls.clone()))
 }

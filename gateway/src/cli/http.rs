@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use http_body_util::BodyExt as _;
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE};
-use hyper::{Request, Response, Uri};
+use hyper::{Request, Response, StatusCode, Uri};
 use tokio::time::{Instant, timeout, timeout_at};
 use weida_engine::config::ClientTlsConfig;
 use weida_net::http::{
@@ -16,6 +16,7 @@ use weida_net::http::{
 };
 
 use super::CONNECTION_OPTIONS;
+use crate::admin::recipient;
 
 /// The time limit of a request. A reload responds only when it has finished.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,6 +40,16 @@ pub(super) enum HttpError {
     Url { url: String },
     #[error("request to {endpoint} failed")]
     Request { endpoint: String, source: BoxError },
+    #[error("another gateway is running at {endpoint}")]
+    OtherGateway { endpoint: String },
+}
+
+/// The optional headers of a request.
+#[derive(Clone, Copy)]
+pub(super) struct Headers<'a> {
+    pub(super) token: Option<&'a str>,
+    /// The value of [`recipient::HEADER`].
+    pub(super) recipient: Option<&'a str>,
 }
 
 /// The TLS arguments for an `https` URL.
@@ -118,9 +129,9 @@ pub(super) fn request(
     endpoint: &AdminEndpoint,
     method: Method<'_>,
     path: &str,
-    token: Option<&str>,
+    headers: Headers<'_>,
 ) -> Result<HttpResponse, HttpError> {
-    exchange(endpoint, method, path, token, read_body)
+    exchange(endpoint, method, path, headers, read_body)
 }
 
 /// Sends a GET request, and passes each line of the response to `on_line` until that breaks.
@@ -129,7 +140,7 @@ pub(super) fn request(
 pub(super) fn read_lines<T>(
     endpoint: &AdminEndpoint,
     path: &str,
-    token: Option<&str>,
+    headers: Headers<'_>,
     mut on_line: impl FnMut(&[u8]) -> ControlFlow<T>,
 ) -> Result<Result<T, HttpResponse>, HttpError> {
     let read = async |mut response: Response<ResponseBody>, deadline| {
@@ -154,7 +165,7 @@ pub(super) fn read_lines<T>(
         }
         Err("a line of the response is too long".into())
     };
-    exchange(endpoint, Method::Get, path, token, read)
+    exchange(endpoint, Method::Get, path, headers, read)
 }
 
 /// Sends a request, and calls `read` with the response and the request's deadline.
@@ -162,7 +173,7 @@ fn exchange<T>(
     endpoint: &AdminEndpoint,
     method: Method<'_>,
     path: &str,
-    token: Option<&str>,
+    headers: Headers<'_>,
     read: impl AsyncFnOnce(Response<ResponseBody>, Instant) -> Result<T, BoxError>,
 ) -> Result<T, HttpError> {
     if let AdminEndpoint::Url(url, _) = endpoint {
@@ -181,10 +192,13 @@ fn exchange<T>(
         }
     };
     let mut request = request.header(CONNECTION, "close");
-    if let Some(token) = token {
+    if let Some(ids) = headers.recipient {
+        request = request.header(recipient::HEADER, ids);
+    }
+    if let Some(token) = headers.token {
         request = request.header(AUTHORIZATION, format!("Bearer {token}"));
     }
-    let run = || -> Result<T, BoxError> {
+    let run = || -> Result<Option<T>, BoxError> {
         let request = request.body(full_body(body.to_owned().into()))?;
         let client = endpoint.client()?;
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -198,16 +212,22 @@ fn exchange<T>(
             let deadline = Instant::now() + limit;
             let response = timeout_at(deadline, Box::pin(client.send(request))).await;
             let response = response.map_err(|_| format!("no response within {limit:?}"))??;
-            read(response, deadline).await
+            if response.status() == StatusCode::MISDIRECTED_REQUEST {
+                return Ok(None);
+            }
+            read(response, deadline).await.map(Some)
         });
         // Dropping the runtime would wait for a name lookup that hangs.
         runtime.shutdown_background();
         result
     };
-    run().map_err(|source| HttpError::Request {
-        endpoint: endpoint.to_string(),
-        source,
-    })
+    let result = run();
+    let endpoint = endpoint.to_string();
+    match result {
+        Ok(Some(output)) => Ok(output),
+        Ok(None) => Err(HttpError::OtherGateway { endpoint }),
+        Err(source) => Err(HttpError::Request { endpoint, source }),
+    }
 }
 
 async fn read_body(

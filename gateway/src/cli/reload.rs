@@ -4,6 +4,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, report_problem, sanitize};
+use super::file_changes::FileChanges;
 use super::http::Method;
 use super::{Exit, GlobalArgs, config_input, terminal};
 use crate::config::{check_series, load};
@@ -27,7 +28,15 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
                 check_series(&config, &mut report);
                 terminal::report(&report);
             }
-            Ok(terminal::out(describe(&result)))
+            let code = terminal::out(describe(&result));
+            match FileChanges::find(&client) {
+                None => Ok(code),
+                Some(changes) => Err(terminal::fail_with(format!(
+                    "{}, because the gateway was started with another file; edit that one, or \
+                     restart the gateway with this one",
+                    changes.description
+                ))),
+            }
         }
         Err(problem) => {
             // A syntax error can hide the admin socket or the token, and is then the real problem.

@@ -13,10 +13,10 @@ use super::admin_client::{AdminClient, as_array, report_problem};
 use super::http::Method;
 use super::publish::{MAX_PAYLOAD_BYTES, MessageArgs, read_payload};
 use super::tap_record::describe_test;
-use super::{Exit, GlobalArgs, terminal};
+use super::{Exit, GlobalArgs, config_input, terminal};
 use crate::admin::TestMessage;
 use crate::admin::problem::Problem;
-use crate::config::Config;
+use crate::config::{Config, load_offline};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -28,9 +28,9 @@ pub(super) struct Arguments {
     topic: Option<String>,
     #[command(flatten)]
     content: MessageArgs,
-    /// Test the configuration file even if a gateway is running.
-    #[arg(long)]
-    offline: bool,
+    /// Test the active configuration of the running gateway instead of the file. --url implies this.
+    #[arg(long, conflicts_with = "file")]
+    pub(super) running: bool,
     /// Print JSON, with the value of each expression.
     #[arg(long, conflicts_with = "file")]
     json: bool,
@@ -86,10 +86,6 @@ struct Output {
 }
 
 impl Arguments {
-    pub(super) const fn is_offline(&self) -> bool {
-        self.offline || self.file.is_some()
-    }
-
     fn message(&self) -> Result<Value, Exit> {
         let content = &self.content;
         let file = content.payload.as_deref();
@@ -117,6 +113,15 @@ impl Arguments {
 
 /// Tests one message against the active configuration of a running gateway.
 pub(super) fn run_online(client: &AdminClient, arguments: &Arguments) -> Result<Exit, Exit> {
+    if arguments.file.is_some() {
+        return Err(terminal::usage(
+            "--file tests a configuration file: remove --url",
+        ));
+    }
+    terminal::note(format!(
+        "testing the running gateway at {}",
+        client.endpoint()
+    ));
     let name = percent_encode(arguments.name.as_deref().unwrap_or_default());
     let body = arguments.message()?.to_string();
     let result = client.json(Method::Post(&body), &format!("/api/v1/routes/{name}:test"))?;
@@ -125,13 +130,10 @@ pub(super) fn run_online(client: &AdminClient, arguments: &Arguments) -> Result<
 
 /// Tests one message or a file against the configuration file.
 pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
-    if !arguments.is_offline() {
-        terminal::note(format!(
-            "no gateway is running; testing {}",
-            global.file_or_demo().display()
-        ));
-    }
-    let config = global.load(&[".protobuf.", ".lookup."])?;
+    let input = config_input(global.running_config_file());
+    let config = load_offline(&input, &[".protobuf.", ".lookup."]);
+    let config = config.map_err(|errors| terminal::invalid(&errors))?;
+    terminal::note(format!("testing the file {}", input.file.display()));
     if let Some(file) = &arguments.file {
         return run_file(&config, file);
     }

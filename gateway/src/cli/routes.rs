@@ -41,8 +41,8 @@ enum Command {
         /// Route name.
         name: String,
     },
-    /// Show how a route would handle a message, or run a file of tests. Nothing is sent, and no
-    /// gateway has to run.
+    /// Show how a route of the configuration file would handle a message, or run a file of tests.
+    /// Nothing is sent, and no gateway has to run.
     Test(route_test::Arguments),
     /// Inspect, replay or discard dead letters.
     #[command(subcommand)]
@@ -51,7 +51,8 @@ enum Command {
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     if let Command::Test(test) = &arguments.command
-        && (test.is_offline() || !arguments.admin.finds_gateway(global))
+        && !test.running
+        && arguments.admin.url.is_none()
     {
         return route_test::run_offline(global, test);
     }

@@ -233,12 +233,10 @@ pub(super) fn short_duration(seconds: u64) -> String {
     }
 }
 
-/// Merges the entries that have the same value, and joins their names, as in `a, b, c and 5 more`.
+/// Merges the entries that have the same value, and joins their names.
 pub(super) fn merge_names<T: Ord>(
     entries: impl IntoIterator<Item = (String, T)>,
 ) -> Vec<(String, T)> {
-    const MAX_NAMES: usize = 3;
-
     let mut groups = BTreeMap::<T, (usize, Vec<String>)>::new();
     for (position, (name, value)) in entries.into_iter().enumerate() {
         let (_, names) = groups
@@ -248,14 +246,20 @@ pub(super) fn merge_names<T: Ord>(
     }
     let mut groups = Vec::from_iter(groups);
     groups.sort_by_key(|(_, (position, _))| *position);
-    let join = |names: &[String]| match names.split_at_checked(MAX_NAMES) {
-        Some((first, rest @ [_, _, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    };
     groups
         .into_iter()
-        .map(|(value, (_, names))| (join(&names), value))
+        .map(|(value, (_, names))| (join_names(&names), value))
         .collect()
+}
+
+/// Formats a list as in `a, b, c and 5 more`.
+pub(super) fn join_names(names: &[String]) -> String {
+    const MAX_NAMES: usize = 3;
+
+    match names.split_at_checked(MAX_NAMES) {
+        Some((first, rest @ [_, _, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use serde_json::Value;
 pub(super) use self::problems::{hints, problems};
 pub(super) use self::tables::{ROUTE_HEADER, route_row};
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
+use super::file_changes::FileChanges;
 use super::http::{HttpError, HttpResponse};
 use super::screen::{Screen, short_duration, state_style};
 use super::{Exit, GlobalArgs, terminal};
@@ -97,12 +98,18 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
     {
         detail.insert("status".to_owned(), body);
     }
+    // A rejected token would be rejected again, which counts toward a lockout.
+    let changes = match status.status {
+        200 => FileChanges::find(client),
+        _ => None,
+    };
     if as_json {
         terminal::out(serde_json::json!({
             "schema": 1,
             "url": client.endpoint().to_string(),
             "live": live.status == 200,
             "ready": ready.status == 200,
+            "file_differs": changes.is_some(),
             "detail": detail,
         }));
     } else {
@@ -113,6 +120,10 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
         };
         let endpoint = client.endpoint().to_string();
         terminal::out(render(Screen::stdout(), &detail, probed_state, endpoint));
+        if let Some(changes) = changes {
+            let text = problems::file_changes(Screen::stdout(), changes);
+            terminal::out(format!("\n{text}"));
+        }
     }
     let code = if ready.status == 200 {
         Exit::Success

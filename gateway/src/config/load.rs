@@ -17,7 +17,7 @@ use super::cluster_table;
 use super::last_run::{ARRAYS, TABLES};
 use super::settings::Settings;
 use super::{
-    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits, machine, peers,
+    Config, GatewayTable, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits, machine, peers,
     process, route, schema, telemetry,
 };
 
@@ -513,9 +513,25 @@ pub struct AdminLocation {
     pub token: Option<Secret>,
     /// Whether the TCP address uses TLS.
     pub uses_tls: bool,
+    /// The gateway's name and data folder.
+    pub gateway: GatewayTable,
+    /// Whether a variable overrides `data_dir`, so that several gateways can share the file.
+    pub overrides_data_dir: bool,
 }
 
-/// Reads only `[admin]` and `data_dir`. The rest of the configuration may be invalid.
+/// Returns the values in the files and the environment, without checking them. Returns `None` if a
+/// file cannot be read or is not valid TOML.
+#[must_use]
+pub fn written_settings(input: &ConfigInput) -> Option<Settings> {
+    let mut out = Diagnostics::default();
+    let root = merge(input, &read_files(input, None, &mut out), &mut out);
+    if out.iter().any(is_unreadable) {
+        return None;
+    }
+    Some(Settings::from_root(&root))
+}
+
+/// Reads only `[admin]` and `[gateway]`. The rest of the configuration may be invalid.
 #[must_use]
 pub fn admin_location(input: &ConfigInput) -> AdminLocation {
     let mut out = Diagnostics::default();
@@ -542,6 +558,8 @@ pub fn admin_location(input: &ConfigInput) -> AdminLocation {
         bind,
         token: admin.token,
         uses_tls: section.has("cert_file"),
+        gateway,
+        overrides_data_dir: root.section("gateway").value("data_dir").is_override(),
     }
 }
 

@@ -98,8 +98,8 @@ subscribe = ["#"]
     }
 
     fn json(&self, arguments: &str) -> Value {
-        let (_, text) = self.run(arguments);
-        serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"))
+        let output = self.command(arguments).output().unwrap();
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"))
     }
 
     /// Connects an MQTT 3.1.1 client with the ID `sensor`.
@@ -176,7 +176,7 @@ async fn expressions_are_tested_step_by_step_and_applied_to_clients() {
         "{route}when = 'json.t > 30'\ntransform = 'json.t + 0.5'"
     ))
     .await;
-    let result = gateway.json(r#"routes test --json up -t plant/a -m {"id":"x","t":31}"#);
+    let result = gateway.json(r#"routes test --running --json up -t plant/a -m {"id":"x","t":31}"#);
     let steps = result["steps"].as_array().unwrap().iter();
     let values: Vec<_> = steps.map(|step| step["value"].as_str().unwrap()).collect();
     assert_eq!(values, ["true", "\"x\"", "31.5"]);

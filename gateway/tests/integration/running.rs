@@ -7,6 +7,7 @@ mod first_mistakes;
 mod http;
 mod logs;
 mod operators;
+mod own_file;
 mod paths;
 mod polling;
 mod probe;

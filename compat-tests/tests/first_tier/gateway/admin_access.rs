@@ -107,7 +107,7 @@ bind = "127.0.0.1:{port}"
         (&["routes", "resume", "up"], "up idle"),
         (&["routes", "list"], "up     idle"),
         (
-            &["routes", "test", "up", "--topic", "plant/a"],
+            &["routes", "test", "--running", "up", "--topic", "plant/a"],
             "would be delivered",
         ),
         (&["status"], "up     idle"),

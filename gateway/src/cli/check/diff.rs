@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use crate::cli::admin_client::{AdminArgs, AdminClient, as_array, client_token};
+use crate::cli::admin_client::{AdminArgs, AdminClient, client_token};
+use crate::cli::file_changes::running_settings;
 use crate::cli::http::Method;
 use crate::cli::{Exit, GlobalArgs, terminal};
-use crate::config::settings::Settings;
 use crate::config::{Config, needs_restart};
 
 pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> Exit {
@@ -19,17 +19,7 @@ pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> Ex
         Ok(response) => response,
         Err(code) => return code,
     };
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let settings = as_array(&response["settings"]).iter();
-    let settings = settings.map(|setting| {
-        (
-            text(&setting["path"]),
-            setting["value"].clone(),
-            text(&setting["origin"]),
-        )
-    });
-    // The admin API does not reveal secrets.
-    let old = Settings::from_redacted(settings);
+    let old = running_settings(&response);
     let new = config.loaded.settings.without_secrets();
     let changes = old.changes(&new);
     let restart = needs_restart(&old, &changes);

@@ -5,6 +5,7 @@ use serde_json::Value;
 use weida_engine::message::untrusted::escape_name;
 
 use crate::cli::admin_client::{as_array, sanitize};
+use crate::cli::file_changes::FileChanges;
 use crate::cli::screen::{BOLD, Screen, merge_names, short_duration, state_style};
 
 /// A problem without its subject, so that the subjects that share it can be listed together.
@@ -147,6 +148,15 @@ fn denial(denied: &Value) -> (String, Problem) {
          a [[peer]]"
     );
     (path, Problem::new("denied", message))
+}
+
+/// Formats the warning that the file is not the active configuration.
+pub(super) fn file_changes(screen: Screen, changes: FileChanges) -> String {
+    let problem = Problem {
+        remedy: changes.remedy.to_owned(),
+        ..Problem::new("warning", changes.description)
+    };
+    problem.render(screen, "configuration")
 }
 
 /// Formats the commonest causes for which each listener has recently refused something.

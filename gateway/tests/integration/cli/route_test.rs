@@ -112,7 +112,6 @@ fn test_recipe(title: &str, route: &str, topic: &str, payload: &[u8]) -> Value {
     let arguments = [
         "routes",
         "test",
-        "--offline",
         "--json",
         route,
         "-t",
@@ -188,7 +187,7 @@ fn http_query_is_shown_without_its_fixed_text() {
         to = { broker = 'out', path = '/set?key=secret&id={1}&to={json.to}&n=n{meta.n}' }";
     std::fs::write(folder.path().join("gateway.toml"), config).unwrap();
     let test = |header: &str| {
-        let command = r#"routes test --offline --json r -t lamps/7 -m {"to":"a&b"} --header"#;
+        let command = r#"routes test --json r -t lamps/7 -m {"to":"a&b"} --header"#;
         let arguments = Vec::from_iter(command.split(' ').chain([header]));
         let output = run_gateway(folder.path(), &arguments, "");
         serde_json::from_slice::<Value>(&output.stdout)
@@ -221,8 +220,8 @@ fn looked_up_part_of_a_request_is_hidden_but_a_test_file_compares_it() {
     std::fs::write(folder.path().join("gateway.toml"), config).unwrap();
     std::fs::write(folder.path().join("tests.toml"), tests).unwrap();
     for (command, expected) in [
-        ("routes test --offline r -t pump", "POST /pump/***?k=***"),
-        ("routes test --offline --json r -t pump", "/pump/***?k=***"),
+        ("routes test r -t pump", "POST /pump/***?k=***"),
+        ("routes test --json r -t pump", "/pump/***?k=***"),
         ("routes test --file tests.toml", "1 passed"),
     ] {
         let output = run_gateway(folder.path(), &Vec::from_iter(command.split(' ')), "");

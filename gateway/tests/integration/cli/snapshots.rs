@@ -110,7 +110,7 @@ fn route_test_shows_what_the_destination_gets_without_its_login() {
     ]
     .map(|arguments| {
         let printed = run(
-            &format!("-c routes.toml routes test --offline {arguments}"),
+            &format!("-c routes.toml routes test {arguments}"),
             None,
         );
         assert!(

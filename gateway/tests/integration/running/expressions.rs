@@ -15,7 +15,7 @@ fn expression_at_the_nesting_limit_does_not_overflow_the_stack() {
         transform = 'json{calls}'"
     ));
     // The command evaluates the first one itself, and the admin server the second.
-    for command in ["routes test --offline", "routes test"] {
+    for command in ["routes test", "routes test --running"] {
         let printed = gateway.stdout_of(&format!("{command} --json deep -t in -m [1]"));
         let result: Value = serde_json::from_str(&printed).unwrap();
         assert_eq!(result["payload"], "[1]", "{command}: {result}");

@@ -1,0 +1,68 @@
+//! Compares a configuration file with the configuration of its running gateway.
+
+use serde_json::Value;
+
+use super::admin_client::{AdminClient, as_array, sanitize};
+use super::config_input;
+use super::screen::join_names;
+use crate::config::settings::Settings;
+use crate::config::{needs_restart, written_settings};
+
+/// The difference between a file and the active configuration.
+pub(super) struct FileChanges {
+    /// A sentence that names the file and the keys.
+    pub(super) description: String,
+    pub(super) remedy: &'static str,
+}
+
+impl FileChanges {
+    /// Returns `None` if there is no difference, or if the client has no file or may not read the
+    /// active configuration. Secrets are not compared.
+    pub(super) fn find(client: &AdminClient) -> Option<Self> {
+        let file = client.file.as_ref()?;
+        let running = running_settings(&client.peek("/api/v1/config"));
+        if running.all().is_empty() {
+            return None;
+        }
+        let description = format!("{} differs from the running configuration", file.display());
+        let Some(written) = written_settings(&config_input(file.clone())) else {
+            return Some(Self {
+                description,
+                remedy: "Correct the errors that `weida-gateway check` shows, and reload.",
+            });
+        };
+        // The gateway and this command can have different environments.
+        let settings = running.all().iter().chain(written.all());
+        let overridden = Vec::from_iter(settings.filter(|setting| setting.origin.starts_with('$')));
+        let mut changes = running.changes(&written.without_secrets());
+        changes.retain(|change| overridden.iter().all(|setting| setting.path != change.path));
+        if changes.is_empty() {
+            return None;
+        }
+        let keys = changes
+            .iter()
+            .map(|change| sanitize(&(*change.path).into()));
+        let remedy = if needs_restart(&running, &changes).is_empty() {
+            "To apply the file, run `weida-gateway reload`."
+        } else {
+            "To apply the file, restart the gateway."
+        };
+        Some(Self {
+            description: format!("{description} in {}", join_names(&Vec::from_iter(keys))),
+            remedy,
+        })
+    }
+}
+
+/// Parses a response of `/api/v1/config`, which does not reveal secrets.
+pub(super) fn running_settings(response: &Value) -> Settings {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let settings = as_array(&response["settings"]).iter();
+    Settings::from_redacted(settings.map(|setting| {
+        (
+            text(&setting["path"]),
+            setting["value"].clone(),
+            text(&setting["origin"]),
+        )
+    }))
+}
