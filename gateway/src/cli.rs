@@ -54,8 +54,8 @@ use crate::config::{
     Config, ConfigInput, DEFAULT_FILE, IMAGE_VARIABLE, LogFormat, Telemetry, admin_location,
     load_offline, parse_log_filter,
 };
-use crate::registry;
 use crate::telemetry::logging;
+use crate::{hints, registry};
 
 /// The configuration file of the packages and the container image.
 const SYSTEM_FILE: &str = "/etc/weida-gateway/gateway.toml";
@@ -180,6 +180,7 @@ pub fn main() -> ExitCode {
         return ExitCode::from(code);
     }
     let Arguments { global, command } = Arguments::parse();
+    global.configure_hints();
     let result = match command {
         Command::Run(run) => run::run(&global, &run),
         Command::Bridge(bridge) => bridge::run(&global, &bridge),
@@ -235,6 +236,24 @@ fn is_running(file: &Path) -> bool {
 }
 
 impl GlobalArgs {
+    /// Makes the commands that this one prints find the same file from the same shell.
+    fn configure_hints(&self) {
+        let default_file = if Path::new(DEFAULT_FILE).exists() {
+            DEFAULT_FILE
+        } else {
+            SYSTEM_FILE
+        };
+        let is_default = |file: &Path| {
+            std::env::var_os("WEIDA_GATEWAY_CONFIG").is_none() && file == Path::new(default_file)
+        };
+        let file = self.config.as_deref().filter(|file| !is_default(file));
+        let is_system_file = self.file() == Path::new(SYSTEM_FILE);
+        hints::configure(|invocation| {
+            invocation.set_config(file);
+            invocation.needs_sudo = is_system_file && std::env::var_os("SUDO_UID").is_some();
+        });
+    }
+
     /// Returns the configuration file.
     fn file(&self) -> PathBuf {
         self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into()])

@@ -56,6 +56,7 @@ pub use self::reference::{
 pub(crate) use self::route::graph;
 pub use self::route::*;
 pub use self::schema::json_schema;
+pub(crate) use self::schema::key_paths;
 pub use self::settings::{CANNOT_APPLY_CODE, needs_restart};
 pub use self::telemetry::{
     AuditDestination, AuditSettings, FilterError, LogFormat, Otlp, OtlpProtocol, Telemetry,

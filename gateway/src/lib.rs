@@ -17,6 +17,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `allocator` | Returns free memory to the kernel |
+//! | `hints` | Adds `--config` and other options to printed commands |
 //! | [`config`] | Loads and checks the configuration |
 //! | [`telemetry`] | Logs, traces and the audit log |
 //! | [`storage`] | Spools and dead letters, and the log that holds them |
@@ -47,6 +48,7 @@ pub mod cli;
 #[cfg(feature = "cluster")]
 pub mod cluster;
 pub mod config;
+mod hints;
 mod launch;
 pub mod monitor;
 pub mod process;

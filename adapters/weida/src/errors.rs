@@ -20,9 +20,9 @@ pub(crate) const NOT_AUTHORIZED: u64 = 68;
 const NO_REPLY: u64 = 69;
 
 /// The remedy for a peer that does not accept this gateway's key, or gives it no permission.
-pub(crate) const ADMIT_KEY: &str = "At a hub, admit this gateway's key with `weida-gateway sites add \
-                                    SITE KEY`. If the peer knows the key, give it permission in an \
-                                    `[[acl]]` rule.";
+pub(crate) const ADMIT_KEY: &str = "At a hub, admit this gateway's key with the command `sites \
+                                    add SITE KEY`. If the peer knows the key, give it permission in \
+                                    an `[[acl]]` rule.";
 
 /// A peer that dialed a listener has not accepted this gateway's key.
 pub(crate) const OWN_KEY_REJECTED: Reason = Reason::advised(
@@ -77,7 +77,7 @@ pub(crate) fn remedy_for_dial(error: &Error) -> Option<&'static str> {
         ),
         Error::Untrusted(_) => Some(
             "If the peer has lost its key, restore its `identity.key` from a backup. Otherwise \
-             write the peer's key into the URL (a gateway prints it with `weida-gateway identity \
+             write the peer's key into the URL (a gateway prints it with its command `identity \
              show`), or correct its host.",
         ),
         Error::Unreachable | Error::ConnectionLost(LossCause::IdleTimeout) => {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
+use weida_engine::adapter::setup::shell_word;
 use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 use zeroize::Zeroizing;
@@ -19,6 +20,7 @@ use super::ports::reachable;
 use super::{CONNECTION_OPTIONS, Exit, GlobalArgs, config_input, serving, terminal};
 use crate::admin::recipient;
 use crate::config::{AdminLocation, Secret, admin_location, token_digest};
+use crate::hints;
 
 /// The arguments that select a gateway.
 #[derive(Debug, Default, Args)]
@@ -48,6 +50,18 @@ impl AdminArgs {
             token_file: token_file.map(Path::to_owned),
             ..Self::default()
         }
+    }
+
+    /// Returns the arguments as words of a shell, if they name a URL.
+    fn to_words(&self) -> Option<String> {
+        let mut words = format!("--url {}", shell_word(self.url.as_ref()?));
+        let token = ("--token-file", &self.token_file);
+        for (option, file) in [token].into_iter().chain(self.tls.options()) {
+            if let Some(file) = file {
+                words += &format!(" {option} {}", shell_word(&file.to_string_lossy()));
+            }
+        }
+        Some(words)
     }
 
     /// Returns whether the arguments name a gateway, or the one of the configuration runs.
@@ -94,6 +108,7 @@ impl AdminClient {
             terminal::fail(&error);
             return Err(Exit::Usage);
         }
+        hints::configure(|invocation| invocation.connection = args.to_words());
         client.token = token.or(client.token);
         Ok(client)
     }

@@ -32,7 +32,8 @@ use super::ports::{self, reachable};
 use super::run::{block_on, finish, runtime};
 use super::serving::{self, TOKEN_FILE};
 use super::{Exit, GlobalArgs, config_input, terminal};
-use crate::config::{Config, ConfigInput, DEFAULT_FILE, admin_location, load_for_start};
+use crate::config::{Config, ConfigInput, DEFAULT_FILE, admin_location, key_paths, load_for_start};
+use crate::hints;
 use crate::process::Started;
 
 /// Timeout for verifying the route's queues, exchanges and streams at a broker. After it, the
@@ -99,7 +100,7 @@ pub(super) struct Arguments {
     /// Default: a free port on 127.0.0.1, which later starts reuse.
     #[arg(long, value_name = "ADDR")]
     weida: Option<SocketAddr>,
-    /// Print the equivalent configuration file and exit.
+    /// Print a configuration file that continues with this bridge's state and key, and exit.
     #[arg(long)]
     print: bool,
 }
@@ -164,6 +165,8 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     input
         .environment
         .retain(|(name, _)| !name.starts_with("WEIDA_GATEWAY__"));
+    let keys = key_paths(&input.adapters);
+    hints::configure(|invocation| invocation.bridge_keys = Some(keys));
     let mut draft = arguments.build_draft(&mut input)?;
     let name = arguments.instance_name(&draft);
     let dir = match &arguments.data_dir {
@@ -172,17 +175,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     };
     input.file = dir.join(DEFAULT_FILE);
     if arguments.print {
-        draft.gateway.extend(
-            arguments
-                .data_dir
-                .iter()
-                .map(|_| toml_entry("data_dir", dir.display())),
-        );
-        draft
-            .admin
-            .extend(arguments.admin.map(|address| toml_entry("bind", address)));
-        load(&draft, &input)?;
-        return Ok(print(&draft));
+        arguments.continue_in_file(&mut draft, &name, &dir);
+        // The file is printed even if it has an error, whose fix may need a key that has no flag.
+        let code = print(&draft);
+        return load(&draft, &input).map(|_| code);
     }
     // Several bridges and a gateway may share a network, even in containers.
     let any_port = SocketAddr::new(serving::default_ip(), 0);
@@ -251,6 +247,28 @@ impl Arguments {
             ));
         }
         Ok(draft)
+    }
+
+    /// Gives `draft` the state of the bridge in `dir`, and the address that its peers know.
+    fn continue_in_file(&self, draft: &mut ConfigDraft, name: &str, dir: &Path) {
+        draft.gateway = vec![
+            toml_entry("name", name),
+            "# The bridge's key and stored messages. To use another folder, move them there."
+                .into(),
+            toml_entry("data_dir", dir.display()),
+        ];
+        if let Some(address) = self.admin {
+            draft.admin.push(toml_entry("bind", address));
+        }
+        let token = dir.join(TOKEN_FILE);
+        if token.exists() {
+            draft.admin.push(toml_entry("token_file", token.display()));
+        }
+        if self.weida.is_none()
+            && let Some(address) = peers::previous_address(&dir.join(DEFAULT_FILE))
+        {
+            draft.peers = Some(peers::listener(address));
+        }
     }
 
     /// Returns the URL and the user name that the flags give for `side`.

@@ -69,6 +69,17 @@ pub(super) struct TlsFiles {
     key_file: Option<PathBuf>,
 }
 
+impl TlsFiles {
+    /// Returns each option with its value.
+    pub(super) const fn options(&self) -> [(&'static str, &Option<PathBuf>); 3] {
+        [
+            ("--ca-file", &self.ca_file),
+            ("--cert-file", &self.cert_file),
+            ("--key-file", &self.key_file),
+        ]
+    }
+}
+
 /// The location of an admin API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AdminEndpoint {

@@ -7,6 +7,7 @@ use anstyle::{AnsiColor, Style};
 use comfy_table::presets::NOTHING;
 use comfy_table::{ColumnConstraint, Table, Width};
 
+use crate::hints;
 use crate::telemetry::logging::shows_color;
 
 /// The width of a terminal that does not report one.
@@ -204,8 +205,8 @@ fn narrow(widths: &[u16], least: &[u16], total: usize) -> Option<Vec<u16>> {
     Some(widths)
 }
 
-/// Splits `text` into words of at most `width` characters. A command in backticks stays whole if it
-/// fits, so that it can be copied.
+/// Splits `text` into words of at most `width` characters. A phrase in backticks stays whole if it
+/// fits. A command always does, because it could not be pasted with a line break.
 fn words(text: &str, width: usize) -> Vec<String> {
     let mut is_quoted = false;
     let phrases = text.split(|symbol| {
@@ -214,6 +215,10 @@ fn words(text: &str, width: usize) -> Vec<String> {
     });
     let mut words = Vec::new();
     for phrase in phrases {
+        if hints::is_command(phrase) {
+            words.push(phrase.to_owned());
+            continue;
+        }
         let is_too_long = phrase.chars().count() > width;
         for word in phrase.split(|symbol| is_too_long && symbol == ' ') {
             let symbols = Vec::from_iter(word.chars());

@@ -15,7 +15,9 @@ use std::path::{Path, PathBuf};
 use rand::RngExt as _;
 use weida_engine::config::Context;
 
+use super::SYSTEM_FILE;
 use crate::config::{self, IMAGE_VARIABLE};
+use crate::hints;
 
 /// The name of the admin token's file, beside the configuration.
 pub(super) const TOKEN_FILE: &str = "admin_token";
@@ -78,11 +80,15 @@ pub(super) fn ensure_token(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Lets the health check and other commands in the container find the gateway of `file`.
+/// Lets other commands find the gateway of `file`: those that it prints, in any working directory,
+/// and those in its container, such as the health check.
 pub(super) fn announce(file: &Path) {
-    if is_in_image()
-        && let Ok(file) = std::path::absolute(file)
-    {
+    let Ok(file) = std::path::absolute(file) else {
+        return;
+    };
+    let named = Some(&*file).filter(|file| *file != Path::new(SYSTEM_FILE));
+    hints::configure(|invocation| invocation.set_config(named));
+    if is_in_image() {
         // Without it, they only need `--config`.
         let _: io::Result<()> = fs::write(runtime_file(RUNNING_FILE), file.as_os_str().as_bytes());
     }

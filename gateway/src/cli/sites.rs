@@ -12,6 +12,7 @@ use super::admin_client::{AdminArgs, AdminClient};
 use super::http::Method;
 use super::{Exit, GlobalArgs, config_input, terminal};
 use crate::config::{Config, is_peer_name, load_offline};
+use crate::hints;
 
 const DEFAULT_GROUP: &str = "sites";
 
@@ -107,7 +108,8 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
             ..
         }) => format!("{name} has the key {key}"),
         Some(NamedPeer { key, .. }) => format!(
-            "{name} has two keys; to end the rotation, run\n  weida-gateway sites remove {name} {key}"
+            "{name} has two keys; to end the rotation, run\n  {}",
+            hints::command(&format!("sites remove {name} {key}"))
         ),
     }))
 }

@@ -77,7 +77,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         Command::Move { name, to } => {
             let path = format!("{}:move?to={}", spool_path(name), percent_encode(to));
             let messages = &client.json(Method::Post(""), &path)?["messages"];
-            Ok(terminal::out(format!(
+            Ok(terminal::advice(&format!(
                 "moving {messages} messages to {to}; `weida-gateway spool list` shows what is left"
             )))
         }

@@ -142,7 +142,7 @@ fn verify(snapshot: &Snapshot, on_damage: Exit) -> Result<Exit, Exit> {
         let rows = snapshot.reader.usage().rows;
         return Ok(terminal::out(format!("no damage in {rows} records")));
     };
-    terminal::out(match lost {
+    terminal::advice(&match lost {
         0 => "`weida-gateway store repair` rewrites the damaged files".to_owned(),
         _ => format!(
             "damaged records: {lost}. `weida-gateway store repair` removes them and keeps all others"

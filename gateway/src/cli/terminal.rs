@@ -7,6 +7,7 @@ use weida_engine::config::Diagnostics;
 
 use super::Exit;
 use super::screen::Screen;
+use crate::hints;
 use crate::telemetry::logging::use_color;
 
 /// Prints one line of a result.
@@ -24,8 +25,15 @@ pub(super) fn out_bytes(bytes: &[u8]) -> Exit {
     }
 }
 
+/// Prints one line of a result that names a command. Unlike [`out`], it may change the text.
+pub(super) fn advice(line: &str) -> Exit {
+    out(hints::complete(line))
+}
+
 /// Prints one line to stderr.
 pub(super) fn note(line: impl Display) {
+    let line = line.to_string();
+    let line = hints::complete(&line);
     // A failure of stderr cannot be reported.
     let _: std::io::Result<()> = writeln!(std::io::stderr().lock(), "{line}");
 }
@@ -73,7 +81,7 @@ pub(super) fn report(report: &Diagnostics) {
     let text = report.to_text(use_color());
     let mut stderr = std::io::stderr().lock();
     // A failure of stderr cannot be reported.
-    let _: std::io::Result<()> = stderr.write_all(text.as_bytes());
+    let _: std::io::Result<()> = stderr.write_all(hints::complete(&text).as_bytes());
     let errors = report.error_count();
     let warnings = report.warning_count();
     if errors + warnings > 0 {

@@ -82,7 +82,7 @@ fn parse_keys(
     for (index, text) in texts.iter().enumerate() {
         let Ok(key) = text.parse::<Fingerprint>() else {
             report!(out, error "E080" at section.item("key", index), "{text:?} is not a key";
-                help: "write what `weida-gateway identity show` prints at the peer: `sha256:` and \
+                help: "write what the command `identity show` prints at the peer: `sha256:` and \
                        64 hexadecimal digits");
             return None;
         };

@@ -156,6 +156,12 @@ pub(super) fn known_keys(adapters: &[AnyAdapter]) -> Vec<KnownKey> {
     tables(adapters).into_iter().flat_map(keys).collect()
 }
 
+/// Lists the dotted paths of all keys.
+pub(crate) fn key_paths(adapters: &[AnyAdapter]) -> Vec<String> {
+    let keys = known_keys(adapters).into_iter();
+    Vec::from_iter(keys.map(|known| format!("{}.{}", known.table, known.key)))
+}
+
 /// Returns the JSON Schema of the configuration file, for editors and generators.
 ///
 /// It is less strict than `check`: it accepts the keys of every protocol in each table, and does

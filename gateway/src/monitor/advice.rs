@@ -7,10 +7,11 @@ use weida_engine::AckOn;
 use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow};
 
 use crate::config::RouteConfig;
+use crate::hints;
 
 /// A key of `[[route]]` that remedies name.
 struct AdvisedKey {
-    /// The start of its mention in a remedy.
+    /// Its mention in a remedy.
     mention: &'static str,
     is_accepted: fn(&RouteConfig) -> bool,
 }
@@ -59,25 +60,14 @@ fn can_spill(route: &RouteConfig) -> bool {
         && route.settings.dead_letter != DeadLetterTarget::Source
 }
 
-/// Returns `remedy` without each sentence, or alternative after ", or", whose key `route` cannot have.
+/// Returns `remedy` without the advice whose key `route` cannot have.
 pub(crate) fn for_route(remedy: &str, route: &RouteConfig) -> String {
     let refused = KEYS.iter().filter(|key| !(key.is_accepted)(route));
     without(remedy, &Vec::from_iter(refused.map(|key| key.mention)))
 }
 
 fn without(remedy: &str, mentions: &[&str]) -> String {
-    let is_possible = |text: &&str| !mentions.iter().any(|mention| text.contains(mention));
-    if is_possible(&remedy) {
-        return remedy.to_owned();
-    }
-    let sentences = remedy
-        .trim_end_matches('.')
-        .split(". ")
-        .filter_map(|sentence| {
-            let alternatives = Vec::from_iter(sentence.split(", or ").take_while(is_possible));
-            (!alternatives.is_empty()).then(|| alternatives.join(", or ") + ".")
-        });
-    Vec::from_iter(sentences).join(" ")
+    hints::without(remedy, |name| mentions.contains(&&*format!("`{name}`")))
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ pub(super) use self::timers::has_elapsed;
 use self::timers::{Delays, EventCounts, is_recent};
 use super::GatewayState;
 use crate::config::{Config, current_tokens};
+use crate::hints;
 use crate::telemetry::process_metrics::near_file_limit;
 
 /// How long a message may wait, or a broker be disconnected, without an alarm.
@@ -262,7 +263,7 @@ pub(crate) fn alarm(code: AlarmCode, subject: &str, cause: impl Into<Reason>) ->
         severity: kind.severity,
         subject: subject.to_owned(),
         remedy: fill_in(cause.remedy().unwrap_or(kind.remedy), subject),
-        message: cause.into_owned(),
+        message: hints::complete(&cause).into_owned(),
     }
 }
 
@@ -272,7 +273,7 @@ pub(crate) fn remedy_of(reason: &Reason, subject: &str) -> Option<String> {
 }
 
 fn fill_in(remedy: &str, subject: &str) -> String {
-    remedy.replace("{route}", subject)
+    hints::remedy(&remedy.replace("{route}", subject))
 }
 
 /// Removes the alarm for waiting messages of each route that is stuck.

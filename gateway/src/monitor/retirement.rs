@@ -5,6 +5,7 @@ use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
 use weida_engine::adapter::Retirement;
+use weida_engine::adapter::setup::shell_word;
 
 use super::GatewayState;
 use crate::route::registry::RouteRegistry;
@@ -98,8 +99,9 @@ impl GatewayState {
             let dead_letters = route.dead_letters().map_or(0, |queue| queue.size().0);
             if dead_letters > 0 {
                 let reason = format!(
-                    "{dead_letters} dead letters are stored; replay or discard them with \
-                     `weida-gateway routes dead`"
+                    "{dead_letters} dead letters are stored; replay or discard those that \
+                     `weida-gateway routes dead list {}` shows",
+                    route.name()
                 );
                 add(subject, reason);
             }
@@ -119,7 +121,8 @@ impl GatewayState {
             } else {
                 format!(
                     "{messages} messages wait for a consumer; connect one, or delete them with \
-                     `weida-gateway queues purge`"
+                     `weida-gateway queues purge {}`",
+                    shell_word(&queue.path)
                 )
             };
             add(format!("queue {}", queue.path), reason);
@@ -130,7 +133,7 @@ impl GatewayState {
             if messages > 0 {
                 let reason = format!(
                     "{messages} messages are queued for clients; wait for those, or delete their \
-                     sessions with `weida-gateway sessions end --purge`"
+                     sessions with `weida-gateway sessions end NUMBER --purge`"
                 );
                 add(format!("{} sessions", component.name), reason);
             }

@@ -443,7 +443,7 @@ fn quickstart_rejects_the_config_flag() {
     let folder = tempfile::tempdir().unwrap();
     let output = run_gateway(folder.path(), &["-c", "mine.toml", "quickstart"], "");
     assert_eq!(output.status.code(), Some(2));
-    assert!(text(&output.stderr).contains("--config mine.toml run"));
+    assert!(text(&output.stderr).contains("run --config mine.toml"));
     assert!(!folder.path().join("weida-gateway-data").exists());
 }
 

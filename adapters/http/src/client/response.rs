@@ -57,7 +57,7 @@ pub(crate) fn remedy(status: StatusCode, body: &[u8], url: &BrokerUrl) -> Option
     Some(match status.as_u16() {
         300..=399 => "Write the target of the redirect in `url` or `path`.",
         400 if asks_for_tls(body, url) => "Start `url` with https://, or correct its port.",
-        401 => "Correct `token`, `oauth`, or `username` and the password, and reload.",
+        401 => "Correct `username` and the password, or `token` or `oauth`, and reload.",
         402 => "Check the plan and the balance of the account at the service.",
         403 => "At the server, give the gateway's login the permission for this request.",
         404 | 410 => "Correct the path and query in `url` and the route, or create what they name.",

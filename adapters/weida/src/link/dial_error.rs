@@ -46,7 +46,7 @@ impl DialError {
                 if failure.is_refusal {
                     failure.reason = failure
                         .reason
-                        .with_remedy("Lift the ban at the hub, which `weida-gateway bans` lists.");
+                        .with_remedy("Lift the ban at the hub, whose command `bans` lists it.");
                 }
             }
             _ => {}

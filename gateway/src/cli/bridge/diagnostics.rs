@@ -7,6 +7,7 @@ use weida_engine::config::{Diagnostic, Diagnostics, Severity};
 use super::Side;
 use crate::cli::draft::{ConfigDraft, RouteEndpoint};
 use crate::cli::terminal;
+use crate::hints;
 
 pub(super) fn print(diagnostics: &Diagnostics, draft: &ConfigDraft) {
     for diagnostic in diagnostics.iter() {
@@ -38,11 +39,7 @@ pub(super) fn print(diagnostics: &Diagnostics, draft: &ConfigDraft) {
 
 /// Formats advice that may name the keys of a configuration file.
 pub(super) fn help_line(help: &str) -> String {
-    if help.contains(" = ") {
-        format!("  help, in terms of a configuration file: {help}")
-    } else {
-        format!("  help: {help}")
-    }
+    format!("  help: {}", hints::remedy(help))
 }
 
 /// Returns the flag that produced the line of `diagnostic`.

@@ -7,12 +7,14 @@ use std::collections::BTreeSet;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use weida_engine::adapter::setup::shell_word;
 use weida_engine::store::Table;
 
 use super::{absolute, user_state_dir};
 use crate::cli::draft::{ConfigDraft, toml_entry};
 use crate::cli::{config_input, serving, terminal};
 use crate::config::{DEFAULT_FILE, admin_location};
+use crate::hints::Invocation;
 use crate::storage::log::tools::Snapshot;
 
 /// The start of the name of each state directory that a bridge has chosen itself.
@@ -33,18 +35,20 @@ pub(super) fn report(own: &Path, draft: &ConfigDraft) {
             continue;
         };
         let noun = if messages == 1 { "message" } else { "messages" };
+        let mut earlier = Invocation::PLAIN;
+        earlier.set_config(Some(&file));
         let mut warning = format!(
             "warning: a bridge with other arguments has left {messages} undelivered {noun} in \
-             {}\n  to send them to its destination: weida-gateway --config {} run",
+             {}\n  to send them to its destination: {}",
             dir.display(),
-            file.display()
+            earlier.command("run")
         );
         // A spool belongs to its route, whose name depends only on the two protocols.
         let has_route = |name: &str| text.lines().any(|line| line == toml_entry("name", name));
         if draft.routes.iter().all(|route| has_route(&route.name)) {
             warning += &format!(
                 "\n  to send them to the new destination: run this command with --data-dir {}",
-                dir.display()
+                shell_word(&dir.to_string_lossy())
             );
         }
         terminal::note(warning);

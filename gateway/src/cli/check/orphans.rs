@@ -42,8 +42,11 @@ pub(super) fn print(client: &AdminClient, config: &Config) {
             state.how_to_keep()
         );
         if state.messages > 0 {
-            line += ", or move its messages afterwards with `weida-gateway spool move`";
+            line += &format!(
+                ", or move its messages afterwards with `weida-gateway spool move {} --to ROUTE`",
+                state.route
+            );
         }
-        terminal::out(sanitize(&Value::String(line)));
+        terminal::advice(&sanitize(&Value::String(line)));
     }
 }

@@ -130,12 +130,11 @@ fn free_port(port: u16, purpose: &str, is_free: impl Fn(SocketAddr) -> bool) -> 
 }
 
 pub(in crate::cli) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
-    if let Some(file) = global.explicit_config_file() {
-        let file = file.display();
-        return Err(terminal::usage(format!(
+    if global.explicit_config_file().is_some() {
+        return Err(terminal::usage(
             "quickstart generates its own configuration in --data-dir; to run your file, use \
-             `weida-gateway --config {file} run`"
-        )));
+             `weida-gateway run`",
+        ));
     }
     let signals = catch_signals().map_err(|error| {
         terminal::fail_with(format!("failed to install signal handlers: {error}"))

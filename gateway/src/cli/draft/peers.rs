@@ -33,7 +33,7 @@ pub(in crate::cli) enum AddressError {
     Url,
     #[error(
         "the URL lacks the fingerprint of the peer's key: write {PEER_URL_FORM}; `weida keygen`, \
-         `weida serve` and `weida-gateway identity show` print the fingerprint"
+         `weida serve` and a gateway's `identity show` print the fingerprint"
     )]
     NoKey,
 }

@@ -9,7 +9,8 @@ use super::{GeneratedConfig, TOKEN_FILE};
 use crate::cli::draft::{Broker, Route, TestCommands};
 use crate::cli::ports::{self, reachable};
 use crate::cli::{Exit, config_input, terminal};
-use crate::config::{Config, DEFAULT_FILE, load};
+use crate::config::{Config, load};
+use crate::hints;
 use crate::process::identity;
 
 /// Prints the next steps, given the exit code of `check`.
@@ -21,14 +22,9 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
             "{warnings}\nto restrict access, edit each [[acl]] in {file}"
         ));
     }
-    let gateway = if generated.path == Path::new(DEFAULT_FILE) {
-        "weida-gateway".to_owned()
-    } else {
-        format!("weida-gateway --config {}", shell_word(&file.to_string()))
-    };
     if code != Exit::Success {
         terminal::note(format!(
-            "\nFix the errors above in {file}, then retry with `{gateway} check --connect`."
+            "\nFix the errors above in {file}, then retry with `weida-gateway check --connect`."
         ));
     }
     terminal::note(match &generated.container {
@@ -38,7 +34,7 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
                 container.start_command(generated)
             )
         }
-        None => format!("\nStart the gateway:\n\n  {gateway} run"),
+        None => format!("\nStart the gateway:\n\n  {}", hints::command("run")),
     });
     // Continue if a broker is down, because the gateway retries the connection.
     let loaded = matches!(code, Exit::Success | Exit::BrokerFailed)
@@ -51,13 +47,13 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
             "\n{address} is already in use: stop the other process, or change `bind` in {file}."
         ));
     }
-    print_tests(generated, &config, &gateway);
+    print_tests(generated, &config);
     if generated.is_joined && generated.listeners.peers.is_some() {
         print_peer_entry(generated, &config);
     }
     let status = match generated.container {
         Some(_) => format!("docker exec {NAME} weida-gateway status"),
-        None => format!("{gateway} status"),
+        None => hints::command("status"),
     };
     terminal::note(format!(
         "\n`{status}` shows the routes. The dashboard is at http://{}/, and its token is in {}.",
@@ -66,7 +62,7 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
     ));
 }
 
-fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
+fn print_tests(generated: &GeneratedConfig, config: &Config) {
     let folder = generated.path.parent().unwrap_or_else(|| Path::new(""));
     let mut tests: Vec<(&Route, TestCommands<'_>)> = Vec::new();
     for route in &generated.draft.routes {
@@ -84,7 +80,7 @@ fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
     if !generated.is_joined || generated.listeners.peers.is_none() {
         for (route, commands) in &tests {
             if route.to.path().is_some() {
-                print_path_test(generated, config, gateway, route, commands);
+                print_path_test(generated, config, route, commands);
             } else {
                 print_test(generated, route, None, commands);
             }
@@ -113,7 +109,7 @@ fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
     }
     let to_peers = tests.iter().find(|(route, _)| route.to.broker.is_none());
     if let (Some((route, commands)), None) = (to_peers, &generated.container) {
-        print_path_test(generated, config, gateway, route, commands);
+        print_path_test(generated, config, route, commands);
     }
 }
 
@@ -121,20 +117,19 @@ fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
 fn print_path_test(
     generated: &GeneratedConfig,
     config: &Config,
-    gateway: &str,
     route: &Route,
     commands: &TestCommands<'_>,
 ) {
     // A container creates its key in a volume of its own.
-    let gateway = if generated.container.is_some() {
-        format!("docker exec {NAME} weida-gateway")
+    let show = if generated.container.is_some() {
+        format!("docker exec {NAME} weida-gateway identity show")
     } else if let Some(subscribe) = peer_command(generated, config, route) {
         return print_test(generated, route, Some(subscribe), commands);
     } else {
-        gateway.to_owned()
+        hints::command("identity show")
     };
     terminal::note(format!(
-        "\nOnce it runs, `{gateway} identity show` prints the addresses for weida peers."
+        "\nOnce it runs, `{show}` prints the addresses for weida peers."
     ));
 }
 

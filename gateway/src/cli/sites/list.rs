@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use crate::cli::admin_client::{AdminClient, as_array, sanitize};
 use crate::cli::screen::short_duration;
 use crate::cli::{Exit, terminal};
+use crate::hints;
 
 pub(super) fn print(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
     let sites = client.all_pages("/api/v1/sites", "")?;
@@ -30,8 +31,8 @@ pub(super) fn print(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
     }
     if !unknown.is_empty() {
         // A table could break a key across lines, and it must be copied whole.
-        let mut lines =
-            vec!["Unknown keys. To admit one, run `weida-gateway sites add NAME KEY`.".to_owned()];
+        let add = hints::command("sites add NAME KEY");
+        let mut lines = vec![format!("Unknown keys. To admit one, run `{add}`.")];
         for caller in &unknown {
             lines.push(sanitize(&caller["key"]));
             let seconds = caller["last_seen_seconds"].as_u64().unwrap_or_default();

@@ -34,8 +34,9 @@ impl Problem {
             code => format!("{}[{code}]", self.label),
         };
         let style = state_style(&self.label).bold();
-        let text = screen.paragraph(style, &label, &format!("{subjects}: {}", self.message), 2);
-        match &*self.remedy {
+        let message = crate::hints::complete(&self.message);
+        let text = screen.paragraph(style, &label, &format!("{subjects}: {message}"), 2);
+        match &*crate::hints::complete(&self.remedy) {
             "" => text,
             remedy => format!("{text}\n{}", screen.paragraph(BOLD, "  fix:", remedy, 7)),
         }

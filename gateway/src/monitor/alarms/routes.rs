@@ -114,7 +114,7 @@ fn new_dead_letters(route: &str, dead: &[(DropCause, u64)], stored: usize) -> Al
         return raised.with_remedy(
             "Raise the size limit that `weida-gateway routes dead list {route}` shows, or send \
              smaller messages. `weida-gateway routes dead replay {route}` sends only those whose \
-             payload was kept.",
+             payload was kept. The route's own limit is `max_message_bytes`.",
         );
     }
     raised
@@ -129,7 +129,8 @@ fn dropped_messages(route: &str, dropped: &[(DropCause, u64)]) -> Alarm {
              `overflow = \"spill\"` on the route.",
         ),
         DropCause::TooLarge => Some(
-            "Raise the size limit that `weida-gateway tap {route}` names, or send smaller messages.",
+            "Raise the size limit that `weida-gateway tap {route}` names, or send smaller messages. \
+             The route's own limit is `max_message_bytes`.",
         ),
         DropCause::StoreFull => Some("Let the backlog drain, or raise `store.max_bytes` and reload."),
         _ => None,

@@ -317,7 +317,7 @@ impl RefusalHistory {
                 cause: history.cause.as_str().to_owned(),
                 count,
                 message: history.describe(count),
-                remedy: history.reason.remedy().unwrap_or_default().to_owned(),
+                remedy: crate::hints::remedy(history.reason.remedy().unwrap_or_default()),
                 last_seen_seconds: (now - *last).as_secs(),
             })
         }));

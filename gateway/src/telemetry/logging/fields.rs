@@ -2,10 +2,13 @@
 
 use std::fmt;
 
-use tracing_subscriber::field::RecordFields;
+use tracing::field::{Field, Visit};
+use tracing_subscriber::field::{RecordFields, VisitOutput as _};
 use tracing_subscriber::fmt::FormatFields;
-use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 use weida_engine::message::untrusted::escape;
+
+use crate::hints;
 
 /// The default format, with escapes for line breaks and direction marks. An error often quotes a
 /// broker.
@@ -15,8 +18,31 @@ pub(super) struct EscapedFields;
 impl<'writer> FormatFields<'writer> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut out: Writer<'writer>, fields: R) -> fmt::Result {
         let mut text = String::new();
-        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        out.write_str(&escape(&text))
+        let mut visitor = RemedyVisitor(DefaultVisitor::new(Writer::new(&mut text), true));
+        fields.record(&mut visitor);
+        visitor.0.finish()?;
+        out.write_str(&escape(&hints::complete(&text)))
+    }
+}
+
+/// Passes the field `remedy` through [`hints::remedy`].
+struct RemedyVisitor<'a>(DefaultVisitor<'a>);
+
+impl Visit for RemedyVisitor<'_> {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if field.name() == "remedy" {
+            self.0.record_str(field, &hints::remedy(value));
+        } else {
+            self.0.record_str(field, value);
+        }
+    }
+
+    fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
+        self.0.record_error(field, value);
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.0.record_debug(field, value);
     }
 }
 

@@ -11,6 +11,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields as _, Format
 use tracing_subscriber::registry::LookupSpan;
 
 use super::rate_limit;
+use crate::hints;
 
 /// The JSON formatter, which also applies the rate limit.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +45,13 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
         let mut event_fields = String::new();
         context.format_fields(Writer::new(&mut event_fields), event)?;
         add(&event_fields);
+        for (name, value) in &mut fields {
+            match value {
+                Value::String(text) if name == "remedy" => *text = hints::remedy(text),
+                Value::String(text) => *text = hints::complete(text).into_owned(),
+                _ => {}
+            }
+        }
         if suppressed > 0 {
             fields.insert("suppressed".to_owned(), suppressed.into());
         }

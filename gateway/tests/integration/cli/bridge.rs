@@ -9,7 +9,9 @@ use std::path::Path;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use weida_testkit::{Process, Ready, Signal, TIMEOUT, eventually_some, free_address, http_request};
+use weida_testkit::{
+    Gateway, Process, Ready, Signal, TIMEOUT, eventually_some, free_address, http_request,
+};
 
 use super::{run_gateway, text};
 
@@ -218,6 +220,55 @@ async fn bridge_with_a_new_address_names_the_earlier_backlog() {
     receive(&mut subscriber).await;
     let _third = start_bridge(state.path(), &format!("{moved} {flag}")).await;
     assert_eq!(receive(&mut subscriber).await, b"\x00\x02in21.5");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn printed_file_continues_the_session_of_the_bridge() {
+    let broker = Broker::start().await;
+    let state = tempfile::tempdir().unwrap();
+    let url = format!("mqtt://gw:s3cret@{}", broker.private);
+    let arguments = format!("--from {url} --topic in --to {url} --to-topic out");
+    let mut bridge = start_bridge(state.path(), &arguments).await;
+    broker.wait_for_filters(1).await;
+    bridge.signal(Signal::Int).unwrap();
+    bridge.wait(TIMEOUT).await.unwrap().unwrap();
+    let mut client = broker.client().await;
+    send(&mut client, 0x82, b"\x00\x01\x00\x03out\x00").await;
+    receive(&mut client).await;
+    send(&mut client, 0x32, b"\x00\x02in\x00\x0121.5").await;
+    receive(&mut client).await;
+
+    let printed = std::process::Command::new(BINARY)
+        .args(format!("bridge --print --admin 127.0.0.1:0 {arguments}").split(' '))
+        .env("XDG_STATE_HOME", state.path())
+        .output();
+    let gateway = Gateway::builder().config(text(&printed.unwrap().stdout));
+    let _gateway = gateway.env("WEIDA_FROM_PASSWORD", "s3cret").start().await;
+    assert_eq!(receive(&mut client).await, b"\x00\x03out21.5");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remedy_of_a_bridge_can_be_pasted() {
+    let broker = Broker::start().await;
+    let state = tempfile::tempdir().unwrap();
+    let url = format!("mqtt://{}", broker.public);
+    let arguments = format!("--from {url} --topic +/a --to {url} --to-topic out/{{json.id}}");
+    let bridge = start_bridge(&state.path().join("a b"), &arguments).await;
+    broker.wait_for_filters(1).await;
+    let mut client = broker.client().await;
+    send(&mut client, 0x32, b"\x00\x03x/a\x00\x0121.5").await;
+
+    let line = bridge
+        .wait_for_line("routes dead list", TIMEOUT)
+        .await
+        .unwrap();
+    let command = line.split('`').find(|part| part.contains("dead list"));
+    let pasted = std::process::Command::new("/bin/sh")
+        .args(["-c", command.unwrap()])
+        .env("PATH", Path::new(BINARY).parent().unwrap())
+        .output()
+        .unwrap();
+    assert!(text(&pasted.stdout).contains("x/a"), "{line}: {pasted:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -295,7 +295,7 @@ fn unreachable_broker_still_gets_a_file_and_quoted_commands() {
     let messages = text(&output.stderr);
     assert_eq!(output.status.code(), Some(6), "{messages}");
     for expected in [
-        "--config 'my file' run",
+        "run --config 'my file'",
         "@127.0.0.1:7/mqtt",
         r"-u 'o'\''neil'",
     ] {

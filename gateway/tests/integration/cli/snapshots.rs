@@ -37,7 +37,11 @@ fn run(command: &str, columns: Option<usize>) -> String {
     assert!(!printed.is_empty(), "{}", text(&output.stderr));
     assert!(!printed.contains('\x1b'), "{printed:?}");
     let fits = |line: &str| columns.is_none_or(|columns| line.chars().count() <= columns);
-    assert!(printed.lines().all(fits), "{printed}");
+    // A command is not wrapped, so that it can be pasted.
+    let mut wrapped = printed
+        .lines()
+        .filter(|line| !line.contains("`weida-gateway "));
+    assert!(wrapped.all(fits), "{printed}");
     printed.to_owned()
 }
 
@@ -109,10 +113,7 @@ fn route_test_shows_what_the_destination_gets_without_its_login() {
         "lamp -t in/7 -m on --header cookie=1",
     ]
     .map(|arguments| {
-        let printed = run(
-            &format!("-c routes.toml routes test {arguments}"),
-            None,
-        );
+        let printed = run(&format!("-c routes.toml routes test {arguments}"), None);
         assert!(
             !printed.contains("Hidden") && !printed.contains("sent"),
             "{printed}"

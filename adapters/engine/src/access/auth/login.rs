@@ -78,7 +78,7 @@ impl LoginError {
         let remedy = match self {
             _ if self == Self::WRONG_PASSWORD || self == Self::Throttled => {
                 "Check that the password file has these users, and that the clients have their \
-                 current passwords. `weida-gateway passwd` sets one."
+                 current passwords. `weida-gateway passwd set NAME` sets one."
             }
             Self::Denied(_) | Self::Throttled => crate::remedy::ACCEPT_CREDENTIALS,
             Self::Banned => crate::remedy::LIFT_BAN,
