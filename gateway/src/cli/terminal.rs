@@ -3,12 +3,13 @@
 use std::fmt::Display;
 use std::io::Write as _;
 
+use tracing::Level;
 use weida_engine::config::Diagnostics;
 
 use super::Exit;
 use super::screen::Screen;
 use crate::hints;
-use crate::telemetry::logging::use_color;
+use crate::telemetry::logging::{use_color, with_priority};
 
 /// Prints one line of a result.
 pub(super) fn out(line: impl Display) -> Exit {
@@ -32,10 +33,14 @@ pub(super) fn advice(line: &str) -> Exit {
 
 /// Prints one line to stderr.
 pub(super) fn note(line: impl Display) {
-    let line = line.to_string();
-    let line = hints::complete(&line);
+    write_stderr(Level::INFO, &format!("{line}\n"));
+}
+
+fn write_stderr(level: Level, text: &str) {
+    let text = hints::complete(text);
+    let bytes = with_priority(level, text.as_bytes());
     // A failure of stderr cannot be reported.
-    let _: std::io::Result<()> = writeln!(std::io::stderr().lock(), "{line}");
+    let _: std::io::Result<()> = std::io::stderr().write_all(&bytes);
 }
 
 /// Prints `error: ...` with every cause, and returns the exit code of a failed command.
@@ -60,7 +65,7 @@ pub(super) fn fail_with(text: impl Display) -> Exit {
     } else {
         "error:"
     };
-    note(format!("{word} {text}"));
+    write_stderr(Level::ERROR, &format!("{word} {text}\n"));
     Exit::Failed
 }
 
@@ -78,15 +83,21 @@ pub(super) fn invalid(diagnostics: &Diagnostics) -> Exit {
 
 /// Prints diagnostics, followed by the number of errors and warnings.
 pub(super) fn report(report: &Diagnostics) {
-    let text = report.to_text(use_color());
-    let mut stderr = std::io::stderr().lock();
-    // A failure of stderr cannot be reported.
-    let _: std::io::Result<()> = stderr.write_all(hints::complete(&text).as_bytes());
     let errors = report.error_count();
     let warnings = report.warning_count();
-    if errors + warnings > 0 {
-        let _: std::io::Result<()> = writeln!(stderr, "{}", format_counts(errors, warnings));
+    if errors + warnings == 0 {
+        return;
     }
+    let level = if errors > 0 {
+        Level::ERROR
+    } else {
+        Level::WARN
+    };
+    let text = report.to_text(use_color());
+    write_stderr(
+        level,
+        &format!("{text}{}\n", format_counts(errors, warnings)),
+    );
 }
 
 /// Formats counts, as in `2 errors, 1 warning`.

@@ -2,6 +2,7 @@
 //! explains the `code` field.
 
 mod fields;
+mod journal;
 mod json;
 mod level;
 mod panics;
@@ -21,6 +22,7 @@ use weida_engine::adapter::AnyAdapter;
 
 use crate::config::LogFormat;
 
+pub(crate) use journal::with_priority;
 pub use level::{OverrideError, override_for};
 pub(crate) use level::{pin_filter, set_configured_filter, tick};
 pub(crate) use sink::BackgroundWriter;
@@ -50,7 +52,7 @@ pub fn start(
     let initial = filter.to_string();
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| sink::LogWriter)
+        .with_writer(sink::LogWriters)
         // Internal errors are printed to stderr, which panics if stderr is what failed. A full disk
         // or a closed pipe must not stop the gateway.
         .log_internal_errors(false);

@@ -3,6 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
@@ -38,6 +39,41 @@ bind = "127.0.0.1:0"
 "##
     );
     std::fs::write(folder.join("gateway.toml"), text).unwrap();
+}
+
+#[test]
+fn lines_have_a_priority_only_in_the_journal() {
+    let folder = tempfile::tempdir().unwrap();
+    let gateway = Gateway::builder_in(folder.path());
+    let stderr_of_run = |is_journal: bool| {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let file = log.as_file().metadata().unwrap();
+        let inode = if is_journal { file.ino() } else { 0 };
+        let mut run = gateway.command("run");
+        run.env("JOURNAL_STREAM", format!("{}:{inode}", file.dev()));
+        assert!(
+            !run.stderr(log.reopen().unwrap())
+                .status()
+                .unwrap()
+                .success()
+        );
+        std::fs::read_to_string(log).unwrap()
+    };
+    configure(folder.path(), "no_such_key = 1");
+    let invalid = stderr_of_run(true);
+    assert!(invalid.lines().count() > 1, "{invalid}");
+    assert!(
+        invalid.lines().all(|line| line.starts_with("<3>")),
+        "{invalid}"
+    );
+
+    // This error is logged, because the configuration is valid.
+    configure(folder.path(), "");
+    std::fs::write(folder.path().join("data"), "not a folder").unwrap();
+    let failed = stderr_of_run(true);
+    let is_error = |line: &str| line.starts_with("<3>") && line.contains(" ERROR ");
+    assert!(failed.lines().any(is_error), "{failed}");
+    assert!(!stderr_of_run(false).contains("<3>"));
 }
 
 /// The order is READY, WATCHDOG, then RELOADING and READY for each reload whether or not it

@@ -9,6 +9,10 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+use tracing::{Level, Metadata};
+use tracing_subscriber::fmt::MakeWriter;
+
+use super::journal::with_priority;
 
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// How long process exit waits for the queued lines.
@@ -29,11 +33,27 @@ struct LineQueue {
     dropped: u64,
 }
 
-/// The log writer. Each `write` call must be one complete line.
-pub(super) struct LogWriter;
+/// Creates a [`LogWriter`] for each event.
+pub(super) struct LogWriters;
+
+impl MakeWriter<'_> for LogWriters {
+    type Writer = LogWriter;
+
+    fn make_writer(&self) -> LogWriter {
+        LogWriter(Level::INFO)
+    }
+
+    fn make_writer_for(&self, metadata: &Metadata<'_>) -> LogWriter {
+        LogWriter(*metadata.level())
+    }
+}
+
+/// The writer for the events of one level. Each `write` call must be one complete line.
+pub(super) struct LogWriter(Level);
 
 impl Write for LogWriter {
-    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+    fn write(&mut self, event: &[u8]) -> io::Result<usize> {
+        let line = &*with_priority(self.0, event);
         let mut queue = QUEUE.lock();
         if !queue.has_thread {
             io::stderr().write_all(line)?;
@@ -43,7 +63,7 @@ impl Write for LogWriter {
             queue.bytes.extend_from_slice(line);
             CHANGED.notify_all();
         }
-        Ok(line.len())
+        Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
