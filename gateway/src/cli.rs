@@ -21,6 +21,7 @@ mod idle;
 mod import;
 mod init;
 mod man;
+mod ownership;
 mod passwd;
 mod ports;
 mod publish;
@@ -51,16 +52,12 @@ use clap::{Args, CommandFactory as _, Parser, Subcommand};
 
 pub use self::exit::Exit;
 use crate::config::{
-    Config, ConfigInput, DEFAULT_FILE, IMAGE_VARIABLE, LogFormat, Telemetry, admin_location,
-    load_offline, parse_log_filter,
+    Config, ConfigInput, DEFAULT_FILE, IMAGE_VARIABLE, LogFormat, SYSTEM_DATA_DIR, SYSTEM_FILE,
+    Telemetry, admin_location, is_service_file, load_offline, parse_log_filter,
 };
 use crate::telemetry::logging;
 use crate::{hints, registry};
 
-/// The configuration file of the packages and the container image.
-const SYSTEM_FILE: &str = "/etc/weida-gateway/gateway.toml";
-/// The data directory of the packages and the container image.
-const IMAGE_DATA_DIR: &str = "/var/lib/weida-gateway";
 /// The default data directory of `quickstart`.
 const QUICKSTART_DATA_DIR: &str = "weida-gateway-data";
 /// The heading in `--help` of the options that every command has.
@@ -247,7 +244,7 @@ impl GlobalArgs {
             std::env::var_os("WEIDA_GATEWAY_CONFIG").is_none() && file == Path::new(default_file)
         };
         let file = self.config.as_deref().filter(|file| !is_default(file));
-        let is_system_file = self.file() == Path::new(SYSTEM_FILE);
+        let is_system_file = is_service_file(&self.file());
         hints::configure(|invocation| {
             invocation.set_config(file);
             invocation.needs_sudo = is_system_file && std::env::var_os("SUDO_UID").is_some();
@@ -262,7 +259,7 @@ impl GlobalArgs {
     /// Returns the configuration file, or else the one that `quickstart` generates inside a
     /// container or below the working directory.
     fn file_or_demo(&self) -> PathBuf {
-        let image = Path::new(IMAGE_DATA_DIR).join(DEFAULT_FILE);
+        let image = Path::new(SYSTEM_DATA_DIR).join(DEFAULT_FILE);
         let demo = quickstart_dir().join(DEFAULT_FILE);
         self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into(), image, demo])
     }
@@ -283,7 +280,9 @@ impl GlobalArgs {
 
     fn find_file(&self, candidates: &[PathBuf]) -> PathBuf {
         let found = || candidates.iter().find(|file| file.exists());
-        let file = self.config.as_ref().or_else(found);
+        // Only root and the service can look into the package's folder.
+        let hidden = || candidates.iter().find(|file| file.try_exists().is_err());
+        let file = self.config.as_ref().or_else(found).or_else(hidden);
         file.map_or_else(|| DEFAULT_FILE.into(), PathBuf::clone)
     }
 

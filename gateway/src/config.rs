@@ -22,6 +22,7 @@ mod process;
 mod reference;
 mod route;
 mod schema;
+mod service;
 pub mod settings;
 mod telemetry;
 mod tokens;
@@ -57,6 +58,7 @@ pub(crate) use self::route::graph;
 pub use self::route::*;
 pub use self::schema::json_schema;
 pub(crate) use self::schema::key_paths;
+pub(crate) use self::service::{SYSTEM_DATA_DIR, SYSTEM_FILE, is_service_file};
 pub use self::settings::{CANNOT_APPLY_CODE, needs_restart};
 pub use self::telemetry::{
     AuditDestination, AuditSettings, FilterError, LogFormat, Otlp, OtlpProtocol, Telemetry,

@@ -26,13 +26,15 @@ const LOCAL_COMMANDS: [&str; 8] = [
     "store",
 ];
 
-/// The keys that `bridge` can set, with what its user knows them as.
-const BRIDGE_TERMS: [(&str, &str); 9] = [
+/// The keys that `bridge` can set, with what its user knows them as. The first match wins.
+const BRIDGE_TERMS: [(&str, &str); 11] = [
     ("`bind`", "`--admin` or `--weida`"),
     ("`data_dir`", "`--data-dir`"),
     ("`from.topic`", "`--topic`"),
     ("`password_env`", "the password"),
     ("`tls.ca_file`", "`--ca-file`"),
+    ("`subject` in `to`", "`--to-topic`"),
+    ("`topic` in `to`", "`--to-topic`"),
     ("`to`", "the destination"),
     ("`to.topic`", "`--to-topic`"),
     ("`url`", "the URL"),
@@ -66,6 +68,11 @@ pub(crate) fn configure(change: impl FnOnce(&mut Invocation)) {
 /// Returns the command line that runs `arguments` for this process's gateway.
 pub(crate) fn command(arguments: &str) -> String {
     CURRENT.read().command(arguments)
+}
+
+/// Returns `sudo` and a space if the user needs that for the service, or else nothing.
+pub(crate) fn sudo_prefix() -> &'static str {
+    CURRENT.read().sudo_prefix()
 }
 
 /// Adds the options of this process's gateway to each command in `text`.
@@ -103,13 +110,17 @@ impl Invocation {
         let (bare, _) = arguments
             .split_once(" --config ")
             .unwrap_or((arguments, ""));
-        let sudo = if self.needs_sudo { "sudo " } else { "" };
+        let sudo = self.sudo_prefix();
         match (&self.connection, &self.config) {
             (Some(_), _) if is_local => format!("{PROGRAM} {arguments}"),
             (Some(connection), _) => format!("{PROGRAM} {bare} {connection}"),
             (None, Some(file)) => format!("{sudo}{PROGRAM} {bare} --config {file}"),
             (None, None) => format!("{sudo}{PROGRAM} {bare}"),
         }
+    }
+
+    const fn sudo_prefix(&self) -> &'static str {
+        if self.needs_sudo { "sudo " } else { "" }
     }
 
     fn complete<'a>(&self, text: &'a str) -> Cow<'a, str> {
@@ -153,12 +164,15 @@ fn is_key(mention: &str, keys: &[String]) -> bool {
     let (name, _) = mention.split_once(" = ").unwrap_or((mention, ""));
     let name = name.trim_matches(['[', ']']);
     let segments = format!(".{name}.");
-    !SERVER_SETTINGS.contains(&name) && keys.iter().any(|key| format!(".{key}.").contains(&segments))
+    !SERVER_SETTINGS.contains(&name)
+        && keys
+            .iter()
+            .any(|key| format!(".{key}.").contains(&segments))
 }
 
 /// Removes the advice that names something in backticks for which `is_impossible` holds.
 ///
-/// A sentence is cut at the last "or" or ", and" before that name, and is removed if it has none.
+/// A sentence is cut at the last "or", ", and" or ";" before that name, or else is removed.
 pub(crate) fn without(remedy: &str, is_impossible: impl Fn(&str) -> bool) -> String {
     let find = |text: &str| {
         let mut mentions = text.split('`').skip(1).step_by(2);
@@ -173,7 +187,8 @@ pub(crate) fn without(remedy: &str, is_impossible: impl Fn(&str) -> bool) -> Str
             return Some(format!("{sentence}."));
         };
         let before = &sentence[..position];
-        let end = before.rfind(" or ").max(before.rfind(", and "))?;
+        let ends = [" or ", ", and ", "; "].map(|joint| before.rfind(joint));
+        let end = ends.into_iter().max()??;
         Some(format!("{}.", before[..end].trim_end_matches(',')))
     };
     let sentences = remedy.trim_end_matches('.').split(". ");
@@ -229,6 +244,10 @@ mod tests {
             (
                 "Let it drain, or raise `store.max_bytes` and reload.",
                 "Let it drain. FILE",
+            ),
+            (
+                "set another `topic` in `to`, or add `allow_cycle = true` to the route",
+                "set another `--to-topic`. FILE",
             ),
             ("Add an `[[acl]]` rule.", "FILE"),
             (

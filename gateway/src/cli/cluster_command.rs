@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::backup::{self, Backup};
 use super::http::Method;
+use super::ownership::OwnerGuard;
 use super::run::{block_on, runtime};
 use super::screen::Screen;
 use super::store::{self, fail, progress};
@@ -75,17 +76,19 @@ fn status(global: &GlobalArgs, admin: &AdminArgs) -> Result<Value, Exit> {
 
 /// Loads the configuration for a command that opens the local copy. It needs the secrets of the
 /// cluster's broker, and of no other.
-fn load_cluster(global: &GlobalArgs) -> Result<Cluster, Exit> {
+fn load_cluster(global: &GlobalArgs) -> Result<(Cluster, OwnerGuard), Exit> {
     let broker = global.load(&[])?.cluster.map(|cluster| cluster.broker);
     let broker = format!("broker.{}.", broker.unwrap_or_default());
     let config = global.load(&[&broker, "identity."])?;
-    store::check_user(&config)?;
+    let owner = OwnerGuard::new(&config);
     let cluster = Cluster::new(config.into());
-    cluster.ok_or_else(|| terminal::fail_with("the configuration has no [cluster]"))
+    let cluster =
+        cluster.ok_or_else(|| terminal::fail_with("the configuration has no [cluster]"))?;
+    Ok((cluster, owner))
 }
 
 fn recover(global: &GlobalArgs, accepts_loss: bool) -> Result<Exit, Exit> {
-    let cluster = load_cluster(global)?;
+    let (cluster, _owner) = load_cluster(global)?;
     let status = status(global, &AdminArgs::default()).inspect_err(|_| {
         terminal::note("start all gateways first, so that they can compare their copies");
     })?;
@@ -119,7 +122,10 @@ pub(super) fn run_store(
             "the gateway rebuilds its copy of the cluster's store at every start; to restore a \
              backup, run `weida-gateway cluster import FOLDER --replace`",
         )),
-        store::Command::Backup { folder } => back_up(&load_cluster(global)?, folder),
+        store::Command::Backup { folder } => {
+            let (cluster, _owner) = load_cluster(global)?;
+            back_up(&cluster, folder)
+        }
         _ => store::run_on(config, &config.store, command),
     }
 }
@@ -177,7 +183,7 @@ fn describe(cluster: &Value) -> String {
 }
 
 fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<Exit, Exit> {
-    let cluster = load_cluster(global)?;
+    let (cluster, _owner) = load_cluster(global)?;
     let source = backup.unwrap_or(&cluster.settings.standalone_store);
     let source = Backup::receive(&cluster.config, source)?;
     let folder = &source.folder;

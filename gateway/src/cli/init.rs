@@ -15,6 +15,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use weida_engine::config::files::{folder_of, share_with_gateway};
 use zeroize::Zeroizing;
 
 use self::container::Container;
@@ -25,8 +26,8 @@ use super::draft::{
     without_login,
 };
 use super::serving::TOKEN_FILE;
-use super::{Exit, GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, check, terminal};
-use crate::config::DEFAULT_FILE;
+use super::{Exit, GlobalArgs, IMAGE_VARIABLE, check, terminal};
+use crate::config::{DEFAULT_FILE, SYSTEM_DATA_DIR, is_service_file};
 
 const DEFAULT_ADMIN_PORT: u16 = 7480;
 
@@ -140,7 +141,7 @@ impl GeneratedConfig {
         let image_data = generated
             .container
             .as_ref()
-            .map(|_| Path::new(IMAGE_DATA_DIR));
+            .map(|_| Path::new(SYSTEM_DATA_DIR));
         let data_dir = arguments.data_dir.as_deref().or(image_data);
         generated
             .draft
@@ -162,6 +163,9 @@ impl GeneratedConfig {
             dialog.ask_for_brokers(&mut generated)?;
         }
         generated.check_logins(arguments)?;
+        if generated.is_for_service() {
+            generated.copy_password_file(arguments)?;
+        }
         // With a single broker in a container, route between that broker and the gateway's own
         // listener.
         use_join_routes |= generated.container.is_some() && generated.draft.brokers.len() == 1;
@@ -242,6 +246,30 @@ impl GeneratedConfig {
         }
     }
 
+    /// Returns whether the packaged service will run the file.
+    fn is_for_service(&self) -> bool {
+        self.container.is_none() && is_service_file(&self.path)
+    }
+
+    /// Treats the password in `--password-file` like a typed one, because the service cannot read
+    /// a file that is private to another user.
+    fn copy_password_file(&mut self, arguments: &Arguments) -> Result<(), Exit> {
+        let Some(file) = &arguments.password_file else {
+            return Ok(());
+        };
+        let password = std::fs::read_to_string(file).map(Zeroizing::new);
+        let password = password.map_err(|error| {
+            terminal::fail_with(format!("--password-file {}: {error}", file.display()))
+        })?;
+        let from_flag = self.password_from_flag(arguments);
+        for broker in &self.draft.brokers {
+            if broker.password == from_flag {
+                self.passwords.push((broker.name.clone(), password.clone()));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns `--password-file`. A file beside the configuration gets a relative path, so that
     /// both can be moved or mounted together.
     fn password_from_flag(&self, arguments: &Arguments) -> Option<Password> {
@@ -313,6 +341,10 @@ impl GeneratedConfig {
             std::fs::create_dir_all(path.parent().unwrap_or_else(|| Path::new("")))?;
             let mut options = std::fs::File::options();
             let mut file = options.write(true).create_new(true).mode(mode).open(path)?;
+            // A container runs as the user who has run `init`.
+            if self.container.is_none() {
+                share_with_gateway(&file, folder_of(path))?;
+            }
             file.write_all(text.as_bytes())?;
             file.sync_all()
         };

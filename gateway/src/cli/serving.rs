@@ -15,8 +15,7 @@ use std::path::{Path, PathBuf};
 use rand::RngExt as _;
 use weida_engine::config::Context;
 
-use super::SYSTEM_FILE;
-use crate::config::{self, IMAGE_VARIABLE};
+use crate::config::{self, IMAGE_VARIABLE, SYSTEM_FILE};
 use crate::hints;
 
 /// The name of the admin token's file, beside the configuration.

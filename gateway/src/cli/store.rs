@@ -1,6 +1,5 @@
 //! `store status`, `store verify`, `store repair`, `store backup` and `store restore`.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use weida_engine::store::Table;
 use weida_store::{Damage, DamageKind};
 
 use super::backup::{self, Backup};
+use super::ownership::OwnerGuard;
 use super::{Exit, terminal};
 use crate::config::{Config, StoreSettings};
 use crate::monitor::{BANS_KEY, merge_ban_rows};
@@ -223,24 +223,9 @@ pub(super) fn open_intact(source: &Path, folder: &Path) -> Result<Snapshot, Exit
     Ok(backup)
 }
 
-fn lock(config: &Config) -> Result<DataDir, Exit> {
-    check_user(config)?;
-    DataDir::lock(&config.gateway.data_dir).map_err(|error| terminal::fail(&error))
-}
-
-/// Fails if the gateway could not open the files that this user creates in the data folder or in the
-/// store.
-pub(super) fn check_user(config: &Config) -> Result<(), Exit> {
-    for folder in [&config.gateway.data_dir, &config.store.path] {
-        let owner = folder.metadata().map_or(0, |metadata| metadata.uid());
-        if owner != 0 && rustix::process::geteuid().is_root() {
-            return Err(terminal::fail_with(format!(
-                "{} belongs to uid {owner}; run this command as that user",
-                folder.display()
-            )));
-        }
-    }
-    Ok(())
+fn lock(config: &Config) -> Result<(OwnerGuard, DataDir), Exit> {
+    let lock = DataDir::lock(&config.gateway.data_dir).map_err(|error| terminal::fail(&error))?;
+    Ok((OwnerGuard::new(config), lock))
 }
 
 pub(super) fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> Exit {

@@ -17,8 +17,8 @@ use super::cluster_table;
 use super::last_run::{ARRAYS, TABLES};
 use super::settings::Settings;
 use super::{
-    Config, GatewayTable, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits, machine, peers,
-    process, route, schema, telemetry,
+    Config, GatewayTable, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits,
+    machine, peers, process, route, schema, telemetry,
 };
 
 /// The name of the configuration file in the working directory.
@@ -456,7 +456,10 @@ fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
                 "run `weida-gateway init` to create it, or name another file with `--config FILE`"
             }
             io::ErrorKind::TimedOut => "end the process that holds the lock",
-            _ => "let the user that runs the gateway read the file",
+            io::ErrorKind::PermissionDenied => {
+                "run a command with `sudo`, and let the user that runs the gateway read the file"
+            }
+            _ => "give the path of a regular file",
         };
         return Err((error.to_string(), help));
     }

@@ -16,6 +16,7 @@ use weida_net::check;
 use super::admin::IMAGE_VARIABLE;
 use super::machine;
 use super::names::warn_unused;
+use super::service::{SYSTEM_DATA_DIR, is_config_dir};
 
 /// The folder in `data_dir` that holds the local copy of a cluster's store.
 pub const COPY_FOLDER: &str = "cluster-copy";
@@ -31,7 +32,8 @@ pub struct GatewayTable {
     #[default("weida-gateway")]
     pub name: String,
     /// The folder for the store, the key and the admin socket. The default is `$STATE_DIRECTORY`
-    /// if that is set, and otherwise `data` beside the configuration file.
+    /// if that is set, `/var/lib/weida-gateway` for a file in `/etc/weida-gateway`, and otherwise
+    /// `data` beside the configuration file.
     #[serde(rename = "data_dir")]
     written_data_dir: Option<FilePath>,
     /// The resolved data directory: the configured `data_dir`, or its default.
@@ -103,8 +105,11 @@ pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) 
         context.variable(IMAGE_VARIABLE).is_some() && root.resolve_path("data/store").is_dir();
     let default = if keeps_store_beside_configuration {
         None
+    } else if let Some(folder) = state_directory(context) {
+        Some(folder)
     } else {
-        state_directory(context)
+        // A command in a shell lacks the service's `STATE_DIRECTORY`.
+        is_config_dir(&context.folder).then(|| SYSTEM_DATA_DIR.into())
     };
     table.data_dir = match &table.written_data_dir {
         Some(folder) => folder.to_path_buf(),

@@ -178,7 +178,7 @@ fn write(path: &Path, header_line: &str, active: &Path) -> Result<Fingerprint, I
         });
     }
     let folder = files::folder_of(path);
-    create_private_dir(folder).map_err(io)?;
+    create_key_folder(folder).map_err(io)?;
     let names = ["localhost", "127.0.0.1", "::1"];
     let identity = weida::Identity::generate_for(names).map_err(key)?;
     let pem = Zeroizing::new(identity.to_pem().map_err(key)?);
@@ -195,6 +195,17 @@ fn write(path: &Path, header_line: &str, active: &Path) -> Result<Fingerprint, I
         .and_then(|folder| folder.sync_all())
         .map_err(io)?;
     identity.fingerprint().map_err(key)
+}
+
+/// Creates `folder` and its parents so that the gateway can enter them, also if root runs this.
+fn create_key_folder(folder: &Path) -> std::io::Result<()> {
+    let is_missing = |path: &&Path| *path != Path::new("") && !path.exists();
+    let missing = Vec::from_iter(folder.ancestors().take_while(is_missing));
+    create_private_dir(folder)?;
+    for created in missing.into_iter().rev() {
+        files::share_with_gateway(&std::fs::File::open(created)?, files::folder_of(created))?;
+    }
+    Ok(())
 }
 
 /// Loads the identity, after creating it or activating a next key that is due.

@@ -14,7 +14,7 @@ use std::path::Path;
 use rustix::fs::OFlags;
 
 pub use self::edit::{LockedFile, committed, lock_for_reading};
-pub use self::replace::{folder_of, link_target, successor};
+pub use self::replace::{folder_of, link_target, share_with_gateway, successor};
 pub use self::snapshot::{FileSnapshot, is_in_snapshot, is_in_snapshot_scope};
 use super::{Diagnostics, Location, MIB};
 use crate::report;

@@ -86,11 +86,7 @@ fn systemd_accepts_the_unit() {
     let unit = std::fs::read_to_string(package().join("weida-gateway.service")).unwrap();
     // The gateway is not installed here, so any executable replaces it.
     let file = folder.path().join("weida-gateway.service");
-    std::fs::write(
-        &file,
-        unit.replace("/usr/bin/weida-gateway run", "/bin/true"),
-    )
-    .unwrap();
+    std::fs::write(&file, unit.replace("/usr/bin/weida-gateway", "/bin/true")).unwrap();
     let output = run_ok(
         Command::new("systemd-analyze")
             .args(["verify", "--man=no"])

@@ -6,8 +6,7 @@ use std::path::Path;
 use weida_engine::adapter::setup::shell_word;
 
 use super::GeneratedConfig;
-use crate::cli::IMAGE_DATA_DIR;
-use crate::config::DEFAULT_FILE;
+use crate::config::{DEFAULT_FILE, SYSTEM_DATA_DIR};
 
 /// The name of the container, which is also its host name on a container network.
 pub(super) const NAME: &str = "weida-gateway";
@@ -58,7 +57,7 @@ impl Container {
         // Only the user who ran `init` can read the secrets.
         lines.push(format!(
             "--user \"$(id -u):$(id -g)\" -v \"$PWD:/etc/weida-gateway:ro\" \
-             -v weida:{IMAGE_DATA_DIR} {image}"
+             -v weida:{SYSTEM_DATA_DIR} {image}"
         ));
         lines.join(" \\\n    ")
     }

@@ -34,6 +34,10 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
                 container.start_command(generated)
             )
         }
+        None if generated.is_for_service() => {
+            let sudo = hints::sudo_prefix();
+            format!("\nStart the gateway:\n\n  {sudo}systemctl start weida-gateway")
+        }
         None => format!("\nStart the gateway:\n\n  {}", hints::command("run")),
     });
     // Continue if a broker is down, because the gateway retries the connection.
@@ -200,8 +204,9 @@ fn print_peer_entry(generated: &GeneratedConfig, config: &Config) {
 fn fingerprint(config: &Config) -> Option<weida::Fingerprint> {
     let settings = &config.settings.identity;
     // Do not create a key in an existing directory: the directory may belong to the user who will
-    // run the gateway, who must also own the key.
-    let identity = if settings.key_file.parent()?.exists() {
+    // run the gateway, who must also own the key. Root gives it to that user.
+    let is_root = rustix::process::geteuid().is_root();
+    let identity = if settings.key_file.parent()?.exists() && !is_root {
         identity::load(settings)
     } else {
         identity::load_or_create(settings)

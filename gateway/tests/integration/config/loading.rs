@@ -115,6 +115,13 @@ fn data_folder_defaults_to_the_state_directory_or_is_beside_the_file() {
     };
     assert_eq!(folder("").to_str(), Some("/etc/none/data"));
     assert_eq!(folder("/var/lib/a:/var/lib/b").to_str(), Some("/var/lib/a"));
+
+    let service =
+        weida_gateway::config::admin_location(&input("/etc/weida-gateway/none.toml".into()));
+    assert_eq!(
+        service.gateway.data_dir.to_str(),
+        Some("/var/lib/weida-gateway")
+    );
 }
 
 #[test]

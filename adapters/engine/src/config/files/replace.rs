@@ -2,7 +2,7 @@
 //!
 //! Operators run commands with `sudo`, while the gateway runs as a user of its own.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
@@ -32,8 +32,35 @@ pub fn folder_of(path: &Path) -> &Path {
     parent.unwrap_or_else(|| Path::new("."))
 }
 
+/// Lets the gateway read a file or folder that root has just created in `folder`. Does nothing for
+/// other users.
+///
+/// The file gets the owner and group of the folder. If that is root's, and only its group can enter
+/// it, that group is the gateway's, and may read the file.
+///
+/// # Errors
+///
+/// Fails if the folder is missing, or if the mode cannot be set.
+pub fn share_with_gateway(file: &File, folder: &Path) -> io::Result<()> {
+    let created = file.metadata()?;
+    if created.uid() != 0 {
+        return Ok(());
+    }
+    let folder = fs::metadata(folder)?;
+    // Root may lack the capability in a container. No reader depends on this file yet.
+    if fchown(file, Some(folder.uid()), Some(folder.gid())).is_err() {
+        return Ok(());
+    }
+    let is_for_group = folder.mode() & 0o037 == 0o010;
+    if folder.uid() == 0 && folder.gid() != 0 && is_for_group {
+        let mode = if created.is_dir() { 0o750 } else { 0o640 };
+        file.set_permissions(Permissions::from_mode(mode))?;
+    }
+    Ok(())
+}
+
 /// Writes and syncs a temporary file beside `original`, with the same owner, group and mode. If
-/// there is no such file, it gets `new_mode`, and root gives it to the owner of the folder.
+/// there is no such file, it gets `new_mode`, and is [shared](share_with_gateway).
 ///
 /// # Errors
 ///
@@ -43,25 +70,23 @@ pub fn successor(original: &Path, content: &[u8], new_mode: u32) -> io::Result<N
     // It starts with mode 0600.
     let mut file = NamedTempFile::new_in(folder)?;
     let created = file.as_file().metadata()?;
-    let mode = match fs::metadata(original) {
+    let set_mode = |mode: u32| {
+        file.as_file()
+            .set_permissions(Permissions::from_mode(mode & 0o777))
+    };
+    match fs::metadata(original) {
         Ok(original) => {
             if (created.uid(), created.gid()) != (original.uid(), original.gid()) {
                 fchown(&file, Some(original.uid()), Some(original.gid()))?;
             }
-            original.mode()
+            set_mode(original.mode())?;
         }
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let folder = fs::metadata(folder)?;
-            if created.uid() == 0 {
-                // Root may lack the capability in a container. No reader depends on this file yet.
-                let _: io::Result<()> = fchown(&file, Some(folder.uid()), Some(folder.gid()));
-            }
-            new_mode
+            set_mode(new_mode)?;
+            share_with_gateway(file.as_file(), folder)?;
         }
         Err(error) => return Err(error),
-    };
-    file.as_file()
-        .set_permissions(Permissions::from_mode(mode & 0o777))?;
+    }
     file.write_all(content)?;
     file.as_file().sync_all()?;
     Ok(file)
