@@ -44,6 +44,8 @@ group_needs[old-kafka]="python old-kafka"
 group_needs[activemq]="jdk artemis activemq"
 # Nor this, for `compat-tests/long helm compose`.
 group_needs[deploy]="python $node haproxy rabbitmq"
+# Nor this, for `compat-tests/long service`.
+group_needs[service]="python root systemd dbus dpkg openssl system-mosquitto"
 
 # Each prerequisite has a source, an approximate size on disk in MB, the packages to install, and
 # the commands or files that exist once it is installed. Relative paths start at the cache folder.
@@ -71,6 +73,7 @@ prerequisite openssl apt 5 "openssl" "openssl"
 prerequisite chromium apt 550 "chromium" "chromium"
 prerequisite prometheus apt 110 "prometheus" "prometheus promtool"
 prerequisite systemd apt 15 "systemd" "systemd-analyze"
+prerequisite dbus apt 2 "dbus" "dbus-daemon"
 prerequisite dpkg apt 10 "dpkg binutils" "dpkg-deb strip"
 prerequisite podman apt 90 "podman buildah runc iptables iproute2 curl" \
     "podman buildah runc iptables ip curl"
