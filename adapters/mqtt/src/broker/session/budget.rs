@@ -157,10 +157,15 @@ impl MemoryBudget {
         self.pressure().stops_reading() || self.shared.is_exceeded()
     }
 
-    /// Returns whether `bytes` more leave half of the budget free, and fit the login's account.
-    pub(super) fn has_spare(&self, bytes: usize) -> bool {
+    /// Returns whether `bytes` more leave half of the budget free, and fit the login's account. The next
+    /// commit frees the copy of an absent client, so that may use the whole budget.
+    pub(super) fn has_spare(&self, bytes: usize, reader: Reader) -> bool {
         let quota = &self.shared.quota;
-        quota.used() + bytes <= quota.limit() / 2
+        let limit = match reader {
+            Reader::Absent => quota.limit(),
+            Reader::Reading | Reader::Stalled => quota.limit() / 2,
+        };
+        quota.used() + bytes <= limit
             && !self.is_exhausted()
             && self.account.memory_room(Priority::Essential) >= bytes
     }
@@ -317,7 +322,7 @@ impl Reservation {
     /// Returns whether it did.
     pub(super) fn try_set_spare(&mut self, bytes: usize) -> bool {
         let growth = bytes.saturating_sub(self.bytes);
-        let fits = bytes <= self.allowance() || self.budget.has_spare(growth);
+        let fits = bytes <= self.allowance() || self.budget.has_spare(growth, Reader::Reading);
         if fits {
             self.set(bytes);
         }

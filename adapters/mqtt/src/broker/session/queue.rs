@@ -274,12 +274,15 @@ impl OutboundQueue {
 
     /// Reserves memory for a copy, within the share of a queue in this state.
     fn try_reserve(&mut self, copy: &MessageCopy) -> Option<PayloadReservation> {
-        let reader = match self.client {
+        self.reservation.try_reserve(&copy.message, self.reader())
+    }
+
+    const fn reader(&self) -> Reader {
+        match self.client {
             ClientState::Online if self.stalled => Reader::Stalled,
             ClientState::Online => Reader::Reading,
             ClientState::Offline | ClientState::Ended => Reader::Absent,
-        };
-        self.reservation.try_reserve(&copy.message, reader)
+        }
     }
 
     fn pushed(&mut self, enqueued: EnqueueResult, commit: JournalToken) -> PushResult {

@@ -65,10 +65,14 @@ impl QueueReservation {
         Some(payload_reservation)
     }
 
-    /// Reserves memory beyond the queue's fair share, while half of the budget stays free.
+    /// Reserves memory beyond the queue's fair share, for a copy that is on its way to the store.
     #[must_use = "dropping this releases the reserved bytes"]
-    pub(super) fn try_reserve_spare(&mut self, message: &Message) -> Option<PayloadReservation> {
-        let has_spare = self.overhead.budget.has_spare(message.cost());
+    pub(super) fn try_reserve_spare(
+        &mut self,
+        message: &Message,
+        reader: Reader,
+    ) -> Option<PayloadReservation> {
+        let has_spare = self.overhead.budget.has_spare(message.cost(), reader);
         has_spare.then(|| self.force_reserve(message))
     }
 

@@ -140,13 +140,24 @@ async fn messages_for_an_offline_fleet_move_to_the_store() {
     }
     assert_eq!(server.metrics.queue_dropped(QueueFull::DropNewest).get(), 0);
     let account = account(&server);
-    wait_for("the memory is free", || {
-        account.held(Resource::Buffers) == 0
-    })
-    .await;
+    let is_free = || account.held(Resource::Buffers) == 0;
+    wait_for("the memory is free", is_free).await;
+    // Subscribers that do not acknowledge take all the memory that queues may have.
+    let mut stuck = Vec::new();
+    for number in 0..7 {
+        let name = format!("stuck-{number}");
+        let mut subscriber = server.client(&name).await;
+        subscriber.subscribe(&name, QoS::AtLeastOnce).await;
+        office.publish_acked(&name, &vec![0; 100_000]).await;
+        stuck.push(subscriber);
+    }
+    for name in &names {
+        office.publish_acked(name, &vec![0; 100_000]).await;
+    }
+    drop(stuck);
     for name in &names {
         let mut device = Client::connect(server.addr, persistent_options(name)).await;
-        receive(&mut device, 1).await;
+        receive(&mut device, 2).await;
     }
 }
 

@@ -77,6 +77,7 @@ impl OutboundQueue {
     /// again.
     pub(in crate::broker::session) fn start_spill(&mut self) -> JournalToken {
         self.is_spill_pending = false;
+        self.has_waited_out = false;
         let commits = self.unsent.in_memory().map(|copy| copy.commit);
         commits.fold(JournalToken::COMMITTED, JournalToken::max)
     }

@@ -105,7 +105,8 @@ impl OutboundQueue {
         }
         // The copies of a burst can be spilled only after the next sync.
         if self.persister.is_durable() {
-            self.reservation.try_reserve_spare(&copy.message)
+            self.reservation
+                .try_reserve_spare(&copy.message, self.reader())
         } else {
             None
         }
