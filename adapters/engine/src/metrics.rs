@@ -6,6 +6,7 @@
 //! or an address. The configuration therefore bounds the number of series.
 
 mod histogram;
+mod losses;
 mod scope;
 
 use std::fmt;
@@ -21,6 +22,7 @@ pub use prometheus_client::metrics::histogram::Histogram;
 
 pub use histogram::LatencyCounts;
 pub(crate) use histogram::LatencyRecorder;
+pub use losses::{LossCause, LossCounts};
 pub use scope::{Labels, MetricsScope};
 
 /// A gauge with a floating-point value.
@@ -128,6 +130,8 @@ metrics! {
     CONFIG_LAST_RELOAD_TIMESTAMP: Gauge "config_last_reload_timestamp_seconds" []
         "Time of the last reload attempt, in seconds since the Unix epoch.";
     RELOADS: Counter "reloads_total" ["result"] "Reloads by result.";
+    MESSAGES_LOST: Counter "messages_lost_total" ["cause"]
+        "All dropped, expired and evicted messages, by `route`, `listener`, `broker` or `queue`.";
 
     ROUTE_RECEIVED: Counter "route_received_total" ["route"] "Messages that entered the route.";
     ROUTE_RECEIVED_BYTES: Counter "route_received_bytes_total" ["route"]

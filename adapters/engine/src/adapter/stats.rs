@@ -39,6 +39,7 @@ impl LoopKind {
 pub struct RouteStats {
     loops: [AtomicU64; LoopKind::ALL.len()],
     respelled: AtomicU64,
+    lost_copies: AtomicU64,
     rejections: [AtomicU64; RefusedCause::ALL.len()],
     connects: AtomicU64,
     interventions: AtomicU64,
@@ -66,6 +67,20 @@ impl RouteStats {
     /// Counts a topic that changes when it is converted to the destination's syntax and back.
     pub fn record_respelled(&self) {
         self.respelled.fetch_add(1, Relaxed);
+    }
+
+    /// Counts the copies that slow weida subscribers have missed, of a message that the route neither
+    /// retries nor counts as dropped.
+    pub fn record_lost_copies(&self, copies: usize) {
+        if copies > 0 {
+            self.lost_copies.fetch_add(copies as u64, Relaxed);
+        }
+    }
+
+    /// Returns the number of copies counted by [`record_lost_copies`](Self::record_lost_copies).
+    #[must_use]
+    pub fn lost_copies(&self) -> u64 {
+        self.lost_copies.load(Relaxed)
     }
 
     /// Counts a rejected operation of a peer at the route's path.

@@ -1,7 +1,7 @@
 //! The counters of a route.
 
 use crate::message::outcome::{DropCause, Outcome};
-use crate::metrics::RetryCause;
+use crate::metrics::{LossCause, LossCounts, RetryCause};
 
 /// A snapshot of a route's counters. Every received message is counted in exactly one other
 /// counter:
@@ -26,8 +26,10 @@ pub struct Counters {
     pub expired: u64,
     /// Messages returned to a source that will redeliver them.
     pub requeued: u64,
-    /// Lost messages, by cause.
+    /// Dropped messages, by cause.
     pub dropped: CauseCounts,
+    /// The `expired` and the `dropped` messages again, by the cause of their loss.
+    pub lost: LossCounts,
     /// Dead-lettered messages, by cause.
     pub dead_lettered: CauseCounts,
     /// Messages handed to the sink that have no outcome yet.
@@ -77,12 +79,14 @@ impl Counters {
         self.received_bytes += payload_bytes;
     }
 
-    /// Counts the final outcome of a message.
-    pub(super) fn finish(&mut self, payload_bytes: usize, outcome: &Outcome) {
-        self.finish_many(1, payload_bytes as u64, outcome);
-    }
-
-    pub(super) fn finish_many(&mut self, messages: u64, payload_bytes: u64, outcome: &Outcome) {
+    /// Counts the final outcome of some messages.
+    pub(super) fn finish(
+        &mut self,
+        messages: u64,
+        payload_bytes: u64,
+        outcome: &Outcome,
+        kind: MessageKind,
+    ) {
         let cause = match outcome {
             Outcome::Receipt
             | Outcome::Accepted
@@ -97,7 +101,15 @@ impl Counters {
             Outcome::Filtered | Outcome::Published { dropped: 0, .. } => {
                 return self.filtered += messages;
             }
-            Outcome::Expired => return self.expired += messages,
+            Outcome::Expired => {
+                let cause = match kind {
+                    MessageKind::Tick => LossCause::Tick,
+                    MessageKind::WithSenderExpiry => LossCause::SenderExpiry,
+                    MessageKind::Other => DropCause::Expired.into(),
+                };
+                self.lost.add(cause, messages);
+                return self.expired += messages;
+            }
             Outcome::Unavailable | Outcome::Uncertain => return self.requeued += messages,
             Outcome::DeadLettered(cause) => return self.dead_lettered.0[cause.index()] += messages,
             Outcome::Published { .. } => DropCause::QueueFull,
@@ -106,7 +118,20 @@ impl Counters {
             Outcome::Indeterminate => DropCause::AttemptsExhausted,
         };
         self.dropped.0[cause.index()] += messages;
+        match kind {
+            MessageKind::Tick => self.lost.add(LossCause::Tick, messages),
+            MessageKind::WithSenderExpiry | MessageKind::Other => self.lost.add(cause, messages),
+        }
     }
+}
+
+/// The property of a message that decides whether its loss is expected.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum MessageKind {
+    Tick,
+    /// Its sender's expiry comes before every time limit of the gateway.
+    WithSenderExpiry,
+    Other,
 }
 
 /// Counts by [`DropCause`].

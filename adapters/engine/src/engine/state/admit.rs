@@ -12,6 +12,7 @@ use super::{
     SourceOptions, State, classify,
 };
 use crate::engine::ack::{Ack, AckAction};
+use crate::engine::counters::MessageKind;
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::Overflow;
 use crate::message::envelope::SourceMode;
@@ -142,7 +143,13 @@ impl RouteCore {
     pub(crate) fn discard(&mut self, messages: u64, bytes: u64, outcome: &Outcome, now: Instant) {
         self.activity.record_input(now);
         self.counters.receive_many(messages, bytes);
-        self.counters.finish_many(messages, bytes, outcome);
+        // The route's own time limits apply only to entries.
+        let kind = if self.settings.tick_period.is_some() {
+            MessageKind::Tick
+        } else {
+            MessageKind::WithSenderExpiry
+        };
+        self.counters.finish(messages, bytes, outcome, kind);
     }
 
     /// Drops the at-most-once messages in a backlog, which the source's flow control does not
@@ -663,8 +670,12 @@ impl RouteCore {
         now: Instant,
     ) {
         self.open_requests.remove(message.size);
-        self.counters
-            .finish(message.envelope.payload.len(), outcome);
+        self.counters.finish(
+            1,
+            message.envelope.payload.len() as u64,
+            outcome,
+            MessageKind::Other,
+        );
         self.latency.record(message.envelope.received_at, now);
     }
 }

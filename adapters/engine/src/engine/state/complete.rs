@@ -12,6 +12,7 @@ use super::turns::Turns;
 use super::{Entry, Phase, RouteCore, Row, State};
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::call_limit::{CallResult, TimeoutCause};
+use crate::engine::counters::MessageKind;
 use crate::engine::sink::DeliveryId;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
@@ -441,7 +442,16 @@ impl RouteCore {
             } else {
                 &outcome
             };
-            self.counters.finish(entry.envelope.payload.len(), counted);
+            let expires_at = entry.envelope.expires_at;
+            let kind = if self.settings.is_tick(&entry.envelope) {
+                MessageKind::Tick
+            } else if expires_at.is_some() && entry.deadline() == expires_at {
+                MessageKind::WithSenderExpiry
+            } else {
+                MessageKind::Other
+            };
+            let bytes = entry.envelope.payload.len() as u64;
+            self.counters.finish(1, bytes, counted, kind);
         }
         self.acknowledge(index, action, outcome, now);
         let entry = self.entries.remove(index);

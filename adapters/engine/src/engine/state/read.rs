@@ -14,6 +14,7 @@ use super::key_state::WaitCause;
 use super::keys::Key;
 use super::sender::key_of;
 use super::{ENTRY_OVERHEAD, PendingMessage, Phase, RouteCore, Row};
+use crate::engine::counters::MessageKind;
 use crate::engine::store::{Rows, SpoolRow};
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome};
@@ -232,8 +233,12 @@ impl RouteCore {
             lost = u64::MAX;
         }
         for _ in 0..self.backlog.remove_unknown(lost, 0) {
-            self.counters
-                .finish(0, &Outcome::Dropped(DropCause::Internal));
+            self.counters.finish(
+                1,
+                0,
+                &Outcome::Dropped(DropCause::Internal),
+                MessageKind::Other,
+            );
         }
     }
 

@@ -192,7 +192,9 @@ async fn deadline_counts_an_outage_in_memory_and_on_disk() {
     route.sink.set_state(ConnectionState::Connected);
     assert_eq!(route.accept_all().await, [4]);
     assert_eq!(route.dead_letters(), [(1, DropCause::Expired)]);
-    assert_eq!(route.engine.counters().expired, 2);
+    let counters = route.engine.counters();
+    assert_eq!(counters.expired, 2);
+    assert_eq!(counters.lost.of(DropCause::Expired), 2);
 }
 
 #[tokio::test(start_paused = true)]
