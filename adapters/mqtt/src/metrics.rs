@@ -9,7 +9,7 @@ mod traffic;
 
 use weida_engine::metrics::{Histogram, MetricsScope};
 
-pub use self::handles::{Counter, Gauge};
+pub use self::handles::{Counter, Gauge, LossCounter};
 pub use self::listener::ListenerMetrics;
 pub use self::traffic::Traffic;
 use crate::codec::ReasonCode;

@@ -112,7 +112,7 @@ impl<T> MirroredCounter<T> {
     }
 
     /// Like [`refresh`](Self::refresh), and returns the increase.
-    fn advance(&self, source: &T) -> u64 {
+    pub(crate) fn advance(&self, source: &T) -> u64 {
         let total = (self.read)(source);
         let increase = total.saturating_sub(self.last.fetch_max(total, Ordering::Relaxed));
         self.counter.inc_by(increase);

@@ -307,19 +307,45 @@ async fn reconnects_rejections_and_traffic_are_counted() {
     .await;
 }
 
+const FAMILIES: &[(&str, &[names::Metric])] = &[
+    ("Gateway", names::ALL),
+    ("Cluster", weida_gateway::cluster::METRICS),
+    ("weida queues", weida_native::metrics::ALL),
+    ("MQTT", weida_mqtt::metrics::ALL),
+    ("AMQP", weida_amqp::metrics::ALL),
+    ("NATS", weida_nats::metrics::ALL),
+    ("ZeroMQ", weida_zmq::bridge::metrics::ALL),
+    ("HTTP", weida_http::metrics::ALL),
+    ("Kafka", weida_kafka::metrics::ALL),
+];
+
+/// A part that has a new counter of lost messages must also count them with `MetricsScope::loss_counter`.
+#[test]
+fn every_counter_of_losses_is_part_of_the_total() {
+    const IN_THE_TOTAL: &str = "messages_lost route_dropped route_expired route_copies_dropped \
+        route_dead_letters_removed loop_suppressed queue_expired queue_dropped mqtt_queue_dropped \
+        mqtt_expired mqtt_sessions_evicted amqp_copies_dropped nats_slow_consumer \
+        nats_no_reply_subject zmq_lost";
+    // These count other things than messages, or messages that the gateway never had.
+    const NOT_LOSSES: &str = "route_missed route_reports_lost peer_arrivals_lost quic_packets_lost \
+        log_suppressed mqtt_bridge_session_lost nats_notices_lost http_requests";
+
+    let metrics = FAMILIES.iter().flat_map(|(_, metrics)| *metrics);
+    let counters = metrics.filter(|metric| metric.kind == names::Kind::Counter);
+    let suspects = counters.filter(|metric| {
+        let text = format!("{} {}", metric.name, metric.help).to_lowercase();
+        let words = ["drop", "lost", "expire", "evict", "discard", "make room"];
+        words.iter().any(|word| text.contains(word))
+    });
+    let found =
+        suspects.map(|metric| metric.name[names::PREFIX.len()..].trim_end_matches("_total"));
+    let known = IN_THE_TOTAL.split(' ').chain(NOT_LOSSES.split(' '));
+    assert_eq!(BTreeSet::from_iter(found), BTreeSet::from_iter(known));
+}
+
 fn reference() -> String {
     let mut page = String::new();
-    for (title, metrics) in [
-        ("Gateway", names::ALL),
-        ("Cluster", weida_gateway::cluster::METRICS),
-        ("weida queues", weida_native::metrics::ALL),
-        ("MQTT", weida_mqtt::metrics::ALL),
-        ("AMQP", weida_amqp::metrics::ALL),
-        ("NATS", weida_nats::metrics::ALL),
-        ("ZeroMQ", weida_zmq::bridge::metrics::ALL),
-        ("HTTP", weida_http::metrics::ALL),
-        ("Kafka", weida_kafka::metrics::ALL),
-    ] {
+    for &(title, metrics) in FAMILIES {
         page += &format!("\n## {title}\n\n");
         for metric in metrics {
             let mut series = metric.name.to_owned();

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use weida_engine::DropCause;
 use weida_engine::adapter::{IdConflicts, SlowSubscriber};
 use weida_engine::metrics::{
     self as general, Counter, Gauge, MetricsScope, RefusedCause, RefusedOp,
@@ -73,6 +74,8 @@ pub struct ListenerMetrics {
     pub returned: Counter,
     /// Fan-out copies that were dropped because a receiver was too slow.
     pub copies_dropped: Counter,
+    /// Those of them that no route counts as dropped.
+    copies_lost: Counter,
     pub(crate) slow_subscriber: SlowSubscriber,
     pub(crate) id_conflicts: IdConflicts,
     /// Replies that could not be delivered to their requester.
@@ -88,6 +91,12 @@ pub struct ListenerMetrics {
 }
 
 impl ListenerMetrics {
+    /// Counts the copies that clients have missed, of a message that its route counts as delivered.
+    pub(crate) fn lose_copies(&self, copies: usize) {
+        self.copies_dropped.inc_by(copies as u64);
+        self.copies_lost.inc_by(copies as u64);
+    }
+
     pub(super) fn new(listener: &str, scope: &MetricsScope) -> Self {
         let scope = scope.with_label("listener", listener);
         let mut refused = HashMap::new();
@@ -107,6 +116,7 @@ impl ListenerMetrics {
             slow_subscriber: SlowSubscriber::default(),
             id_conflicts: IdConflicts::default(),
             copies_dropped: scope.counter(&metrics::COPIES_DROPPED),
+            copies_lost: scope.loss_counter(DropCause::QueueFull),
             reply_undeliverable: scope.counter(&metrics::REPLY_UNDELIVERABLE),
             reply_orphan: scope.counter(&metrics::REPLY_ORPHAN),
             reserved_headers_removed: scope.counter(&metrics::RESERVED_HEADERS_REMOVED),

@@ -39,6 +39,7 @@ use futures_util::task::AtomicWaker;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
 use weida_engine::SessionKey;
+use weida_engine::metrics::LossCause;
 
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
 pub(crate) use budget::{
@@ -415,10 +416,11 @@ impl Session {
         self.outbound().has_ended()
     }
 
-    /// Removes the session's subscriptions, queued messages and stored rows.
+    /// Removes the session's subscriptions, queued messages and stored rows. The messages count as
+    /// lost for `cause`.
     ///
     /// The next session with this key uses the same rows, so this must run before the key is freed.
-    fn end(&self) -> JournalToken {
+    fn end(&self, cause: LossCause) -> JournalToken {
         let filters: Vec<_> = self.subscriptions().drain().collect();
         if let Some(router) = self.router.as_ref().and_then(Weak::upgrade)
             && !filters.is_empty()
@@ -435,7 +437,7 @@ impl Session {
         if let Some(inbound_qos2) = &mut *self.inbound_qos2.lock() {
             inbound_qos2.end();
         }
-        let closed = self.outbound().close();
+        let closed = self.outbound().close(cause);
         return_to_groups(closed.into_reassigned());
         if self.has_stored_will.swap(false, Ordering::Relaxed) {
             let key = StoredKey::of(self.key());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_engine::{MessageId, Outcome, Reason, RouteId, Via};
+use weida_engine::{DropCause, MessageId, Outcome, Reason, RouteId, Via};
 use weida_net::DisconnectKind;
 
 use super::close_reason::CloseReason;
@@ -302,6 +302,7 @@ impl ClientSession {
             .sinks
             .resync
             .disconnected(is_suspect, Instant::now());
+        let metrics = &self.metrics;
         let mut poison = None;
         let removed = self.outbox.interrupt(|message| {
             let is_oldest_suspect = message.is_on_wire && std::mem::take(&mut is_suspect);
@@ -311,6 +312,7 @@ impl ClientSession {
                 }
                 if message.item.suspected_disconnects >= MAX_SUSPECTED_DISCONNECTS {
                     warn!(%reason, "dropped a stored message that keeps ending the connection");
+                    metrics.count_lost(DropCause::AttemptsExhausted);
                     poison = message.item.stored.take();
                     return Resend::Never;
                 }

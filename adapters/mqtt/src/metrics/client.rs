@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use weida_engine::ComponentContext;
 use weida_engine::adapter::IdConflicts;
 use weida_engine::adapter::status::BrokerStatus;
-use weida_engine::metrics::{MetricsScope, label};
+use weida_engine::metrics::{LossCause, MetricsScope, label};
 
 use crate::codec::ReasonCode;
 use crate::metrics::{self, Counter, Traffic};
@@ -55,6 +55,11 @@ impl BrokerMetrics {
             shared_stall: Mutex::default(),
             scope,
         }
+    }
+
+    /// Counts a lost message that no route has.
+    pub(crate) fn count_lost(&self, cause: impl Into<LossCause>) {
+        self.scope.loss_counter(cause).inc();
     }
 
     /// Records that one route stalls the other routes of its session, until the result is dropped.

@@ -1,7 +1,7 @@
 //! Counter and gauge handles for the MQTT metrics. They skip updates by zero, which are common on
 //! the per-message paths and would still contend for the cache line.
 
-use weida_engine::metrics::{self, Metric, MetricsScope};
+use weida_engine::metrics::{self, LossCause, Metric, MetricsScope};
 
 type Labels<'a> = &'a [(&'static str, &'a str)];
 
@@ -24,6 +24,33 @@ impl Counter {
     /// Returns the current value.
     pub fn get(&self) -> u64 {
         self.0.get()
+    }
+}
+
+/// A counter of lost messages, which also counts them in the gateway's total.
+#[derive(Debug)]
+pub struct LossCounter {
+    /// The series of the MQTT metric. Use it alone for a loss that a route counts.
+    pub(crate) own: Counter,
+    total: Counter,
+}
+
+impl LossCounter {
+    pub(crate) fn new(own: Counter, scope: &MetricsScope, cause: impl Into<LossCause>) -> Self {
+        Self {
+            own,
+            total: Counter(scope.loss_counter(cause)),
+        }
+    }
+
+    pub(crate) fn add(&self, count: u64) {
+        self.own.add(count);
+        self.total.add(count);
+    }
+
+    /// Returns the value of the MQTT metric.
+    pub fn get(&self) -> u64 {
+        self.own.get()
     }
 }
 

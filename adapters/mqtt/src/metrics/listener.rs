@@ -6,11 +6,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use weida_engine::Principal;
 use weida_engine::adapter::{IdConflicts, SlowSubscriber};
-use weida_engine::metrics::{self as general, Histogram, MetricsScope};
+use weida_engine::metrics::{self as general, Histogram, LossCause, MetricsScope};
+use weida_engine::{DropCause, Principal};
 
-use super::{CloseCause, Counter, Gauge, Operation, PublishResult, RejectionCause, Traffic};
+use super::{
+    CloseCause, Counter, Gauge, LossCounter, Operation, PublishResult, RejectionCause, Traffic,
+};
 use crate::codec::{ReasonCode, Version};
 use crate::config::QueueFull;
 
@@ -55,17 +57,19 @@ pub struct ListenerMetrics {
     /// Each reason is exported twice: in the metric common to all listeners, and in
     /// `mqtt_disconnects_total`.
     closed: [[Counter; 2]; CloseCause::ALL.len()],
-    queue_dropped: [Counter; POLICIES.len()],
+    queue_dropped: [LossCounter; POLICIES.len()],
     /// QoS 0 messages dropped because their client reads too slowly.
-    pub qos0_dropped: Counter,
+    pub qos0_dropped: LossCounter,
     /// QoS 0 messages dropped because their client was disconnected.
-    pub qos0_offline: Counter,
+    pub qos0_offline: LossCounter,
     /// Messages of QoS 1 and 2 that are queued or in flight.
     pub queue_messages: Gauge,
     /// Total size of the QoS 1 and 2 messages that are queued or in flight.
     pub queue_bytes: Gauge,
     /// Queued messages that expired.
-    pub expired: Counter,
+    pub expired: LossCounter,
+    /// The same series, for messages that reached a route's `timeout`.
+    timed_out: LossCounter,
     /// Messages of shared subscriptions that wait for a member.
     pub share_messages: Gauge,
     /// Retained messages.
@@ -73,7 +77,7 @@ pub struct ListenerMetrics {
     /// Total size of the retained messages.
     pub retained_bytes: Gauge,
     /// Retained messages that expired.
-    pub retained_expired: Counter,
+    pub retained_expired: LossCounter,
     /// Wills that wait for their delay to pass.
     pub wills_pending: Gauge,
     /// Received messages that are not acknowledged yet.
@@ -95,7 +99,13 @@ impl ListenerMetrics {
     pub(crate) fn new(scope: &Arc<MetricsScope>) -> Self {
         let counter = |metric, labels: &[(&'static str, &str)]| Counter::new(scope, metric, labels);
         let gauge = |metric| Gauge::new(scope, metric, &[]);
-        let dropped = |policy| counter(&super::QUEUE_DROPPED, &[("policy", policy)]);
+        let dropped = |policy, cause: DropCause| {
+            let own = counter(&super::QUEUE_DROPPED, &[("policy", policy)]);
+            LossCounter::new(own, scope, cause)
+        };
+        let expired = |place, cause: LossCause| {
+            LossCounter::new(counter(&super::EXPIRED, &[("where", place)]), scope, cause)
+        };
         Self {
             scope: Arc::downgrade(scope),
             traffic: Traffic::new(scope),
@@ -130,16 +140,17 @@ impl ListenerMetrics {
                     counter(&super::DISCONNECTS, &labels),
                 ]
             }),
-            queue_dropped: POLICIES.map(|policy| dropped(policy.as_str())),
-            qos0_dropped: dropped("qos0-oldest"),
-            qos0_offline: dropped("qos0-away"),
+            queue_dropped: POLICIES.map(|policy| dropped(policy.as_str(), DropCause::QueueFull)),
+            qos0_dropped: dropped("qos0-oldest", DropCause::QueueFull),
+            qos0_offline: dropped("qos0-away", DropCause::Qos0Disconnected),
             queue_messages: gauge(&super::QUEUE_MESSAGES),
             queue_bytes: gauge(&super::QUEUE_BYTES),
-            expired: counter(&super::EXPIRED, &[("where", "queue")]),
+            expired: expired("queue", LossCause::SenderExpiry),
+            timed_out: expired("queue", DropCause::Expired.into()),
             share_messages: gauge(&super::SHARED_GROUP_MESSAGES),
             retained_messages: gauge(&super::RETAINED_MESSAGES),
             retained_bytes: gauge(&super::RETAINED_BYTES),
-            retained_expired: counter(&super::EXPIRED, &[("where", "retained")]),
+            retained_expired: expired("retained", LossCause::SenderExpiry),
             wills_pending: gauge(&super::WILLS_PENDING),
             inflight: gauge(&super::INFLIGHT),
             keepalive_timeouts: counter(&super::KEEPALIVE_TIMEOUTS, &[]),
@@ -186,8 +197,26 @@ impl ListenerMetrics {
     }
 
     /// Returns the counter of messages of QoS 1 and 2 that full queues dropped under `policy`.
-    pub fn queue_dropped(&self, policy: QueueFull) -> &Counter {
+    pub fn queue_dropped(&self, policy: QueueFull) -> &LossCounter {
         &self.queue_dropped[policy as usize]
+    }
+
+    /// Counts a queued message that has expired, by a route's `timeout` or else by its sender's expiry.
+    pub(crate) fn count_expired(&self, has_timeout: bool) {
+        if has_timeout {
+            self.timed_out.add(1);
+        } else {
+            self.expired.add(1);
+        }
+    }
+
+    /// Counts lost messages for a rare cause, which has no counter of its own.
+    pub(crate) fn count_lost(&self, cause: impl Into<LossCause>, messages: u64) {
+        if messages > 0
+            && let Some(scope) = self.scope.upgrade()
+        {
+            scope.loss_counter(cause).inc_by(messages);
+        }
     }
 
     pub(crate) fn suback(&self, code: ReasonCode) {
@@ -236,7 +265,7 @@ impl ListenerMetrics {
 
     /// Returns the number of messages of QoS 1 and 2 that full queues dropped.
     pub(crate) fn queue_overflows(&self) -> u64 {
-        self.queue_dropped.iter().map(Counter::get).sum()
+        self.queue_dropped.iter().map(LossCounter::get).sum()
     }
 
     pub(crate) fn messages_dropped(&self) -> u64 {

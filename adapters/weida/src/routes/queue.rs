@@ -662,7 +662,8 @@ impl ActiveQueues {
             .values()
             .filter_map(|active| active.lease.upgrade())
         {
-            lease.metrics.refresh(&lease.queue);
+            let has_timeouts = lease.store.has_timeouts.load(Relaxed);
+            lease.metrics.refresh(&lease.queue, has_timeouts);
         }
     }
 }

@@ -243,6 +243,13 @@ impl PublishSink {
                     }
                     let published = topic
                         .and_then(|topic| self.publishers.publish(&mut encoder, &delivery, topic));
+                    if let Ok(Outcome::Published {
+                        copies: 1..,
+                        dropped,
+                    }) = published
+                    {
+                        self.route.stats().record_lost_copies(dropped);
+                    }
                     match published {
                         Ok(Outcome::Published { copies: 0, dropped }) if retries_unroutable => {
                             let outcome = match dropped {

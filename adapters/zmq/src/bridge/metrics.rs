@@ -1,11 +1,16 @@
 //! The metrics of one ZeroMQ socket. Each metric has the label `listener` or `broker`.
 
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
 use parking_lot::Mutex;
+use weida_engine::DropCause;
 use weida_engine::adapter::ComponentContext;
 use weida_engine::metrics::{
-    self as shared, Counter, Gauge, Metric, MetricsScope, RefusedCause, RefusedOp, label,
+    self as shared, Counter, Gauge, LossCause, LossCounts, Metric, MetricsScope, RefusedCause,
+    RefusedOp, label,
 };
 
+use super::SocketPattern;
 use super::config::settings::{Side, SocketSettings};
 use crate::engine::SharedSocket;
 
@@ -125,7 +130,13 @@ pub struct SocketMetrics {
     sessions: Gauge,
     in_flight: Gauge,
     /// Keeps the series exported.
-    _scope: MetricsScope,
+    pattern: SocketPattern,
+    /// The copies that the socket has dropped, of messages that their route retries or counts as
+    /// dropped. It changes only while the socket is locked.
+    pub(super) left_to_routes: AtomicU64,
+    /// What this socket has added to the gateway's total of losses.
+    reported: Mutex<LossCounts>,
+    scope: MetricsScope,
 }
 
 impl SocketMetrics {
@@ -186,7 +197,10 @@ impl SocketMetrics {
             } else {
                 cx.status.in_flight().clone()
             },
-            _scope: scope,
+            pattern: settings.pattern,
+            left_to_routes: AtomicU64::new(0),
+            reported: Mutex::default(),
+            scope,
         }
     }
 
@@ -230,7 +244,10 @@ impl SocketMetrics {
     /// Copies the loss counters that the socket keeps itself.
     pub(super) fn refresh(&self, socket: &SharedSocket) {
         let mut lost = self.lost.lock();
-        let counters = socket.core.lock().counters;
+        let core = socket.core.lock();
+        let counters = core.counters;
+        let left_to_routes = self.left_to_routes.load(Relaxed);
+        drop(core);
         let totals = [
             counters.dropped_hwm,
             counters.dropped_unroutable,
@@ -242,6 +259,41 @@ impl SocketMetrics {
         ];
         for ((counter, added), total) in lost.iter_mut().zip(totals) {
             counter.inc_by(total.saturating_sub(std::mem::replace(added, total)));
+        }
+        let overflowed = counters.dropped_hwm.saturating_sub(left_to_routes);
+        let unsent =
+            counters.lost_on_disconnect + counters.lost_in_flight + counters.lost_on_refuse;
+        let mut losses = LossCounts::default();
+        match self.pattern {
+            // These receive only subscriptions.
+            SocketPattern::Pub | SocketPattern::XPub => {
+                losses.add(DropCause::QueueFull, overflowed);
+                losses.add(LossCause::SubscriberLeft, unsent);
+                return self.report(losses);
+            }
+            // These send only subscriptions.
+            SocketPattern::Sub | SocketPattern::XSub => {
+                losses.add(DropCause::QueueFull, overflowed)
+            }
+            SocketPattern::Push | SocketPattern::Dealer | SocketPattern::Pair => {
+                losses.add(LossCause::ConnectionLost, unsent);
+            }
+            SocketPattern::Rep | SocketPattern::Router => {
+                losses.add(LossCause::SubscriberLeft, unsent);
+            }
+            // A route counts each request that gets no reply.
+            SocketPattern::Pull | SocketPattern::Req => {}
+        }
+        losses.add(LossCause::ConnectionLost, counters.lost_unread);
+        losses.add(DropCause::BadPayload, counters.dropped_malformed);
+        self.report(losses);
+    }
+
+    /// Adds the increase of `losses` to the gateway's total.
+    fn report(&self, losses: LossCounts) {
+        let earlier = std::mem::replace(&mut *self.reported.lock(), losses);
+        for (cause, increase) in losses.since(&earlier).iter() {
+            self.scope.loss_counter(cause).inc_by(increase);
         }
     }
 

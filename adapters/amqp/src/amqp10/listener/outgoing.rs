@@ -408,11 +408,11 @@ impl OutgoingLinks {
             OutgoingWork::Copied(link, copy) => {
                 let message = OutgoingAddress::encode(&copy, now);
                 let sent = message.and_then(|message| connection.send(link, message, true));
-                let counter = match sent {
-                    Some(_) => &shared.metrics.sent,
-                    None => &shared.metrics.copies_dropped,
-                };
-                counter.inc();
+                if sent.is_some() {
+                    shared.metrics.sent.inc();
+                } else {
+                    shared.metrics.lose_copies(1);
+                }
                 link
             }
             OutgoingWork::Stored(link) => {

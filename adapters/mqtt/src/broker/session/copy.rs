@@ -36,6 +36,12 @@ pub(crate) struct MessageCopy {
 }
 
 impl MessageCopy {
+    /// Returns the number of losses to count if this copy is discarded. With a ticket, its route
+    /// learns of that, and retries or counts the message.
+    pub(crate) const fn losses_if_discarded(&self) -> u64 {
+        if self.ticket.is_some() { 0 } else { 1 }
+    }
+
     /// Creates a copy with default delivery options.
     pub(crate) fn new(message: Arc<Message>, qos: QoS) -> Self {
         Self {

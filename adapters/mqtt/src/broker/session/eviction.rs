@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use weida_engine::metrics::LossCause;
 
 use super::table::SessionState;
 use super::{DisconnectRequest, Session, SessionTable, TableKey};
@@ -80,7 +81,7 @@ impl SessionTable {
                 return true;
             }
             let key = key.clone();
-            let ended = self.remove_session(&mut stripe, &key);
+            let ended = self.remove_session(&mut stripe, &key, LossCause::SessionEnded);
             drop(stripe);
             if let Some(ended) = ended {
                 ended.finish();
@@ -112,7 +113,7 @@ impl SessionTable {
             return None;
         }
         let session = Arc::clone(&entry.session);
-        let ended = self.remove_session(&mut stripe, key)?;
+        let ended = self.remove_session(&mut stripe, key, LossCause::SessionEnded)?;
         drop(stripe);
         ended.finish();
         Some(session)

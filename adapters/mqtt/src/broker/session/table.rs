@@ -16,6 +16,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::time::Instant;
 use tracing::debug;
 use weida_engine::adapter::ClientSession;
+use weida_engine::metrics::LossCause;
 use weida_engine::store::{ProvisionalTime, StoreClock};
 
 use super::deadlines::Deadlines;
@@ -198,7 +199,7 @@ impl SessionTable {
             return;
         }
         if offline.is_expired(now) || entry.session.has_ended() {
-            let ended = self.remove_session(&mut stripe, key);
+            let ended = self.remove_session(&mut stripe, key, LossCause::SessionEnded);
             drop(stripe);
             if let Some(ended) = ended {
                 debug!(claimed_id = ?key.session().client_id, "session expired");
@@ -281,7 +282,7 @@ impl SessionTable {
         }
         let Some(slot) = slot else {
             drop(stripe);
-            session.end();
+            session.end(LossCause::SessionEnded);
             return;
         };
         if let Some(at) = next {
@@ -303,8 +304,9 @@ impl SessionTable {
         &self,
         stripe: &mut Entries,
         key: &TableKey,
+        cause: LossCause,
     ) -> Option<EndedSession> {
-        let deleted = stripe.get(key)?.session.end();
+        let deleted = stripe.get(key)?.session.end(cause);
         let SessionEntry { session, state, .. } = stripe.remove(key)?;
         let will = match state {
             SessionState::Online(_) => None,
@@ -342,7 +344,7 @@ impl SessionTable {
         return_to_groups(shared);
         let due = on_disconnect.take_immediate_will().map(pending_will);
         if on_disconnect.expiry_secs == 0 {
-            session.end();
+            session.end(LossCause::SubscriberLeft);
             let mut stripe = self.stripe(key);
             if stripe
                 .get(key)
@@ -536,9 +538,11 @@ impl SessionTable {
                     Some(SessionState::Online(client_handle)) => {
                         client_handle.close(DisconnectRequest::Killed { purged })
                     }
-                    Some(SessionState::Offline(_)) if purged => {
-                        ended.extend(self.remove_session(&mut stripe, key))
-                    }
+                    Some(SessionState::Offline(_)) if purged => ended.extend(self.remove_session(
+                        &mut stripe,
+                        key,
+                        LossCause::SubscriberLeft,
+                    )),
                     Some(SessionState::Offline(_)) | None => continue,
                 }
                 killed = true;
@@ -567,7 +571,7 @@ impl SessionTable {
                 }
             }
             for key in &transient {
-                ended.extend(self.remove_session(&mut stripe, key));
+                ended.extend(self.remove_session(&mut stripe, key, LossCause::SubscriberLeft));
             }
             drop(stripe);
             for ended in ended {

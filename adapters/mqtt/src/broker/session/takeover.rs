@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 use weida_engine::SessionKey;
 use weida_engine::access::auth::LimitReached;
+use weida_engine::metrics::LossCause;
 
 use super::connection_handle::ConnectionInfo;
 use super::stored_key::{QueueId, StoredKey};
@@ -295,7 +296,9 @@ impl SessionTable {
                         deleted: JournalToken::COMMITTED,
                     });
                 }
-                SessionState::Offline(_) => ended = self.remove_session(&mut stripe, key),
+                SessionState::Offline(_) => {
+                    ended = self.remove_session(&mut stripe, key, LossCause::SubscriberLeft)
+                }
             }
         }
         let slot = match Self::admit(request) {

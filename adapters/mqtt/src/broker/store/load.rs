@@ -371,6 +371,7 @@ impl StoreScanner<'_> {
                         cost: message.cost(),
                         expires_at: message.expires_at(),
                         provisional_expiry: message.provisional_expiry(),
+                        has_timeout: message.has_timeout,
                         message: Weak::new(),
                     };
                     contents.insert(id, shared);
@@ -427,6 +428,7 @@ struct SharedBody {
     cost: usize,
     expires_at: Option<Instant>,
     provisional_expiry: Option<Arc<ProvisionalTime>>,
+    has_timeout: bool,
     /// The message itself, while a copy of it is in memory.
     message: Weak<Message>,
 }
@@ -499,6 +501,7 @@ impl CopyLoader<'_> {
                         content: ContentLocation::Shared(id),
                         expires_at: shared.expires_at,
                         provisional_expiry: shared.provisional_expiry.clone(),
+                        has_timeout: shared.has_timeout,
                         retained: None,
                     };
                     session.copies.push((BacklogEntry::Stored(copy), false));
@@ -534,6 +537,7 @@ impl CopyLoader<'_> {
                 content: ContentLocation::Inline,
                 expires_at: message.expires_at(),
                 provisional_expiry: message.provisional_expiry(),
+                has_timeout: message.has_timeout,
                 retained: None,
             };
             session.copies.push((BacklogEntry::Stored(copy), false));

@@ -5,7 +5,7 @@ use std::task::Context;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::{debug, warn};
-use weida_engine::{AckTag, Via};
+use weida_engine::{AckTag, DropCause, Via};
 
 use super::{BrokerDriver, CloseReason};
 use crate::broker::session::JournalToken;
@@ -108,6 +108,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             }
             self.unmatched += 1;
         } else if routed.disposition == Disposition::Unmatched {
+            session.metrics.count_lost(DropCause::NoSubscriber);
             self.unmatched += 1;
             if self.unmatched.is_power_of_two() {
                 let topic = publish.topic.as_str();

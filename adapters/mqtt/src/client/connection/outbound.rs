@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::{info, warn};
+use weida_engine::metrics::LossCause;
 use weida_engine::{ConnectionState, DropCause, Outcome, Reason, Refusal};
 
 use super::{BATCH_BYTES, BrokerDriver, CloseReason};
@@ -23,6 +24,18 @@ use crate::state::{NextPacket, OutboxAck};
 
 /// Delay before retrying a restored message that the broker rejected temporarily.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Returns why a restored message that ends with `outcome` is lost.
+fn loss_cause(outcome: &Outcome, has_timeout: bool) -> LossCause {
+    match outcome {
+        Outcome::Expired if has_timeout => DropCause::Expired.into(),
+        Outcome::Expired => LossCause::SenderExpiry,
+        Outcome::Refused(refusal) => refusal.cause().into(),
+        Outcome::Dropped(cause) => (*cause).into(),
+        Outcome::Published { .. } => DropCause::NoSubscriber.into(),
+        _ => DropCause::RefusedByDestination.into(),
+    }
+}
 
 impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Encodes messages until the write buffer or the window is full, or the routes have no more.
@@ -191,6 +204,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 Some(stored) => {
                     if let Some(reason) = reason {
                         warn!(%reason, "dropped a message that was restored from the store");
+                        let has_timeout = stored.message().is_some_and(|lost| lost.has_timeout);
+                        self.session
+                            .metrics
+                            .count_lost(loss_cause(&outcome, has_timeout));
                     }
                     self.session.outbox_store.delete(&stored);
                 }

@@ -7,6 +7,7 @@
 use std::task::Context;
 
 use tracing::debug;
+use weida_engine::DropCause;
 
 use super::{BATCH_BYTES, CloseReason, ConnectionDriver, SMALL_BATCH_BYTES};
 use crate::broker::session::message::seconds_left;
@@ -183,11 +184,14 @@ impl ConnectionDriver {
         }
         if !self.session.may_deliver(false, copy.message.topic()) {
             // It was queued under ACL rules that no longer apply.
+            self.server
+                .metrics
+                .count_lost(DropCause::NotAuthorized, copy.losses_if_discarded());
             self.discard(copy);
             return Ok(SendResult::Done);
         }
         if copy.message.expires_at().is_some_and(|at| at <= self.now) {
-            self.server.metrics.expired.add(1);
+            self.server.metrics.count_expired(copy.message.has_timeout);
             self.discard(copy);
             return Ok(SendResult::Done);
         }
@@ -231,7 +235,7 @@ impl ConnectionDriver {
                 let pubrel = Packet::PubRel(Ack::new(entry.packet_id, ReasonCode::Success));
                 self.send_after_commit(JournalToken::COMMITTED, pubrel)?;
             }
-            self.server.metrics.expired.add(1);
+            self.server.metrics.count_expired(true);
             self.discard(entry.copy);
             return Ok(SendResult::Done);
         }
@@ -312,6 +316,7 @@ impl ConnectionDriver {
                 );
                 let metrics = &self.server.metrics;
                 metrics.too_large_for_peer.add(1);
+                metrics.count_lost(DropCause::TooLarge, copy.losses_if_discarded());
                 metrics
                     .published_out(copy.qos, PublishResult::Dropped)
                     .add(1);

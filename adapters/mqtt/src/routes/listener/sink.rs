@@ -575,7 +575,7 @@ impl Egress {
                 self.completed.push((delivery.id, outcome));
             }
             Outcome::Published { .. } => {
-                self.count_dropped(published);
+                self.count_dropped(published, false);
                 self.completed.push((delivery.id, outcome));
             }
             Outcome::Refused(_) if delivery.envelope.is_expired(Instant::now()) => {
@@ -586,7 +586,7 @@ impl Egress {
     }
 
     fn complete_delivered(&mut self, published: &PublishedMessage, mut outcome: Outcome) {
-        self.count_dropped(published);
+        self.count_dropped(published, true);
         if self.config.route.is_request {
             // The route has no responder, so the reply only reports the delivery level reached.
             let achieved = outcome.reached().max(Some(Level::Receipt));
@@ -603,13 +603,18 @@ impl Egress {
     }
 
     /// Counts the copies that full queues dropped, for a message that is not retried.
-    fn count_dropped(&mut self, published: &PublishedMessage) {
+    fn count_dropped(&mut self, published: &PublishedMessage, is_delivered: bool) {
         let full = published.copies.placements.full;
         if full == 0 {
             return;
         }
         let dropped = self.shared.metrics.queue_dropped(QueueFull::DropNewest);
-        dropped.add(full as u64);
+        if is_delivered {
+            dropped.add(full as u64);
+        } else {
+            // The route counts the loss of a message that nobody has.
+            dropped.own.add(full as u64);
+        }
         let now = Instant::now();
         if self.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
             self.warned_at = Some(now);

@@ -413,6 +413,9 @@ impl PathSink {
         if readers.is_empty() && taken_by.is_empty() {
             return Ok(Some(self.outcome_at_peers(delivery, published?, resent)));
         }
+        if let Ok(Outcome::Published { dropped, .. }) = published {
+            self.route.stats().record_lost_copies(dropped);
+        }
         if readers.is_empty() {
             return Ok(Some(Outcome::Accepted));
         }
@@ -460,12 +463,17 @@ impl PathSink {
         published: Outcome,
         resent: Option<Resent>,
     ) -> Outcome {
-        let Outcome::Published { copies: 0, dropped } = published else {
+        let Outcome::Published { copies, dropped } = published else {
             return published;
         };
+        if copies > 0 {
+            self.route.stats().record_lost_copies(dropped);
+            return published;
+        }
         let retries = self.route.settings().unroutable(&delivery.envelope) == Unroutable::Retry;
         // The route would retry a copy that a slow peer has missed, which is counted already.
         if resent.is_some() || (dropped > 0 && !retries) {
+            self.route.stats().record_lost_copies(dropped);
             return Outcome::Filtered;
         }
         let outcome = match dropped {

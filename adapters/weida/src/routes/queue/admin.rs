@@ -3,20 +3,22 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use weida_broker::{QueueStats, StuckConsumer};
-use weida_engine::Untrusted;
 use weida_engine::adapter::{QueueControl, QueueInfo, QueueKind};
-use weida_engine::metrics::{FloatGauge, Gauge, MetricsScope};
+use weida_engine::metrics::{FloatGauge, Gauge, LossCause, MetricsScope};
+use weida_engine::{DropCause, Untrusted};
 
 use super::{Queue, QueueLease};
 use crate::metrics::{self, MirroredCounter};
 
 pub(super) struct QueueMetrics {
-    counters: [MirroredCounter<Queue>; 5],
+    counters: [MirroredCounter<Queue>; 3],
+    expired: MirroredCounter<Queue>,
+    dropped: MirroredCounter<Queue>,
     /// Messages, bytes, unacknowledged messages, consumers and subscriptions.
     gauges: [Gauge; 5],
     oldest_age: FloatGauge,
     /// Keeps the series exported.
-    _scope: MetricsScope,
+    scope: MetricsScope,
 }
 
 impl QueueMetrics {
@@ -37,18 +39,19 @@ impl QueueMetrics {
                 counter(metrics::REFUSED, |queue| {
                     queue.counters().refused.load(Relaxed)
                 }),
-                counter(metrics::EXPIRED, |queue| {
-                    queue.counters().expired.load(Relaxed)
-                }),
-                counter(metrics::DROPPED, |queue| queue.stats().dropped),
             ],
+            expired: counter(metrics::EXPIRED, |queue| {
+                queue.counters().expired.load(Relaxed)
+            }),
+            dropped: counter(metrics::DROPPED, |queue| queue.stats().dropped),
             gauges: gauges.map(|metric| scope.gauge(&metric)),
             oldest_age: scope.float_gauge(&metrics::OLDEST_AGE),
-            _scope: scope,
+            scope,
         }
     }
 
-    pub(super) fn refresh(&self, queue: &Queue) {
+    /// Copies the queue's figures. Unless it `has_timeouts`, only senders have set an expiry.
+    pub(super) fn refresh(&self, queue: &Queue, has_timeouts: bool) {
         let stats = queue.stats();
         let values = [
             stats.messages,
@@ -65,6 +68,19 @@ impl QueueMetrics {
         self.counters
             .iter()
             .for_each(|counter| counter.refresh(queue));
+        let expiry = if has_timeouts {
+            DropCause::Expired.into()
+        } else {
+            LossCause::SenderExpiry
+        };
+        for (cause, messages) in [
+            (expiry, self.expired.advance(queue)),
+            (LossCause::DiscardedByQueue, self.dropped.advance(queue)),
+        ] {
+            if messages > 0 {
+                self.scope.loss_counter(cause).inc_by(messages);
+            }
+        }
     }
 }
 

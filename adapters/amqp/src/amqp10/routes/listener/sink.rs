@@ -372,7 +372,7 @@ impl OutgoingAddress {
         };
         let delivery = taker.map(|_| Arc::new((*id, *key)));
         let missed = queue.subscribers.copy(&message, delivery.as_ref());
-        self.metrics.copies_dropped.inc_by(missed as u64);
+        self.metrics.lose_copies(missed);
         self.wake();
         taker.map_or(Some(message), Subscriber::pop)
     }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use weida_engine::DropCause;
 
 use super::member::{Readiness, is_connected, is_too_large, offer};
 use super::{ShareQueue, ShareSettings};
@@ -289,6 +290,8 @@ impl ShareGroup {
         }
         if is_too_large(&state.members, &copy) {
             self.metrics.too_large_for_peer.add(1);
+            self.metrics
+                .count_lost(DropCause::TooLarge, copy.losses_if_discarded());
             if let Some(ticket) = copy.ticket.take() {
                 ticket.rejected();
             }

@@ -8,6 +8,7 @@ use std::task::{Wake, Waker};
 
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::Process;
+use weida_engine::metrics::LossCause;
 use weida_engine::{MemoryStore, Store};
 
 use super::*;
@@ -127,13 +128,22 @@ fn unacknowledged_messages_return_to_the_group_in_order() {
     send(&router, 0..6);
     assert_eq!(sent(&other), ["3", "4"]);
     router.unsubscribe(&leaving, [&b"$share/g/t/#"[..]]);
-    return_to_groups(leaving.outbound().close().into_reassigned());
+    return_to_groups(
+        leaving
+            .outbound()
+            .close(LossCause::SubscriberLeft)
+            .into_reassigned(),
+    );
     assert_eq!(metrics.share_messages.get(), 4);
     let late = member(&router, "late", 9);
     late.shares().pull(&late);
     assert_eq!(sent(&late), ["0", "1", "2", "5"]);
     router.unsubscribe(&late, [&b"$share/g/t/#"[..]]);
-    return_to_groups(late.outbound().close().into_reassigned());
+    return_to_groups(
+        late.outbound()
+            .close(LossCause::SubscriberLeft)
+            .into_reassigned(),
+    );
     send(&router, [7]);
     router.unsubscribe(&other, [&b"$share/g/t/#"[..]]);
     assert_eq!(

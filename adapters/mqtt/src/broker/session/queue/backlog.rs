@@ -28,6 +28,8 @@ pub(crate) struct StoredCopy {
     pub(crate) expires_at: Option<Instant>,
     /// Overrides `expires_at` for a message that was stored before this boot.
     pub(crate) provisional_expiry: Option<Arc<ProvisionalTime>>,
+    /// Whether the expiry is at most the end of a route's `timeout`.
+    pub(crate) has_timeout: bool,
     /// Set for a retained message of this run, in case the overflow policy drops the copy.
     pub(crate) retained: Option<Box<RetainedVersion>>,
 }
@@ -41,6 +43,7 @@ impl StoredCopy {
             content: copy.message.stored()?,
             expires_at: copy.message.expires_at(),
             provisional_expiry: copy.message.provisional_expiry(),
+            has_timeout: copy.message.has_timeout,
             retained: RetainedVersion::of(&copy.message).map(Box::new),
         })
     }
@@ -61,6 +64,13 @@ impl BacklogEntry {
                 Some(expiry) => Some(expiry.instant()),
                 None => copy.expires_at,
             },
+        }
+    }
+
+    pub(super) fn has_timeout(&self) -> bool {
+        match self {
+            Self::InMemory(copy) => copy.message.has_timeout,
+            Self::Stored(copy) => copy.has_timeout,
         }
     }
 

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use weida_engine::metrics::LossCause;
+
 use super::lazy_deque::LazyDeque;
 use super::{BacklogEntry, BlockedCopy, ClientState, InFlightCopy, MessageCopy, OutboundQueue};
 use crate::broker::session::Reservation;
@@ -248,12 +250,12 @@ impl OutboundQueue {
         self.is_closing || self.client == ClientState::Ended
     }
 
-    /// Empties and closes the queue when the session ends.
+    /// Empties and closes the queue when the session ends. Its unsent copies are lost for `cause`.
     ///
     /// Returns the copies to reassign within their shared subscriptions. These exclude QoS 2
     /// messages that were already sent. [MQTT-4.8.2-5]
     #[must_use = "the copies must be returned to their groups"]
-    pub(crate) fn close(&mut self) -> ClosedQueue {
+    pub(crate) fn close(&mut self, cause: LossCause) -> ClosedQueue {
         if self.client == ClientState::Offline {
             self.metrics.sessions_offline.sub(1);
         }
@@ -281,17 +283,23 @@ impl OutboundQueue {
             self.persister
                 .delete_copy(&in_flight.copy, in_flight.pubrec_received);
         }
+        let mut lost = self.qos0.len() as u64;
         for entry in self.unsent.take().into_entries() {
             match entry {
                 BacklogEntry::InMemory(copy) if copy.share.is_some() => {
                     closed.reassigned.push(copy)
                 }
-                BacklogEntry::InMemory(copy) => self.persister.delete_copy(&copy, false),
+                BacklogEntry::InMemory(copy) => {
+                    lost += copy.losses_if_discarded();
+                    self.persister.delete_copy(&copy, false);
+                }
                 BacklogEntry::Stored(copy) => {
-                    self.persister.delete_stored_copy(copy.seq, copy.content)
+                    lost += 1;
+                    self.persister.delete_stored_copy(copy.seq, copy.content);
                 }
             }
         }
+        self.metrics.count_lost(cause, lost);
         for (copy, _) in &closed.blocked {
             self.persister.delete_copy(copy, false);
         }

@@ -28,7 +28,7 @@ impl OutboundQueue {
         let before = self.unacked;
         for entry in waiting.into_entries() {
             if entry.expires_at().is_some_and(|at| at <= now) {
-                self.metrics.expired.add(1);
+                self.metrics.count_expired(entry.has_timeout());
                 self.discard(entry);
             } else {
                 self.push_backlog(entry);

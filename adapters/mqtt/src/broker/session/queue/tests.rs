@@ -1,5 +1,6 @@
 //! Tests of the outbound queue's limits and overflow policies.
 
+use weida_engine::metrics::{LossCause, MESSAGES_LOST, MetricsScope};
 use weida_engine::store::StoreSpace;
 
 use super::*;
@@ -142,7 +143,7 @@ fn exhausted_memory_budget_triggers_the_overflow_policy() {
                 assert_eq!(initials(&mut outbound, 9), "bc");
             }
         }
-        drop(outbound.close());
+        drop(outbound.close(LossCause::SubscriberLeft));
         outbound.client = ClientState::Online;
         outbound.is_closing = false;
         for initial in ["x", "y", "z"] {
@@ -361,6 +362,29 @@ fn expired_messages_make_room() {
 }
 
 #[test]
+fn timeouts_and_the_end_of_a_session_count_as_losses() {
+    let scope = Arc::new(MetricsScope::default());
+    let metrics = Arc::new(ListenerMetrics::new(&scope));
+    let reservation = MemoryBudget::new(1 << 30).queue_reservation();
+    let limits = QueueLimits::default();
+    let mut outbound = OutboundQueue::new(limits, metrics, reservation, Persister::default());
+    let now = Instant::now();
+    for topic in ["sent", "a", "b"] {
+        push(&mut outbound, QoS::AtLeastOnce, topic);
+    }
+    assert_eq!(pull_topics(&mut outbound, 1), ["sent"]);
+    let late = test_message("late").duplicate().expiring_by(Some(now));
+    outbound.push(MessageCopy::new(Arc::new(late), QoS::AtLeastOnce), None);
+    outbound.drop_expired(now);
+    drop(outbound.close(LossCause::SessionEnded));
+    let lost = |cause| scope.value(&MESSAGES_LOST, &[("cause", cause)]);
+    assert_eq!(
+        ["expired", "sender_expiry", "session_ended"].map(lost),
+        [Some(1.0), Some(0.0), Some(2.0)]
+    );
+}
+
+#[test]
 fn unsent_qos0_copies_are_requeued_on_disconnect() {
     let limits = QueueLimits {
         qos0_offline: true,
@@ -554,7 +578,7 @@ fn absent_client_leaves_memory_and_store_to_the_others() {
         assert!((10_000..12_000).contains(&alone), "{alone}");
         let beside = fill(&mut second);
         assert!((1200..5000).contains(&beside), "{beside}");
-        drop(first.close());
+        drop(first.close(LossCause::SubscriberLeft));
         assert_eq!(fill(&mut second), alone);
     }
 }

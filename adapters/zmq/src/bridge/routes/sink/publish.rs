@@ -8,6 +8,7 @@
 use std::collections::HashSet;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
@@ -217,7 +218,13 @@ impl PubSink {
                 Ok(copies) if is_live && copies.queued == 0 && copies.dropped == 0 => {
                     results.push((delivery.id, Outcome::Filtered));
                 }
-                Ok(copies) => results.push((delivery.id, to_outcome(copies))),
+                Ok(copies) => {
+                    if copies.queued == 0 {
+                        let left_to_routes = &self.socket_context.metrics.left_to_routes;
+                        left_to_routes.fetch_add(copies.dropped as u64, Relaxed);
+                    }
+                    results.push((delivery.id, to_outcome(copies)));
+                }
                 Err(Error::Again) => {
                     waiting_keys.insert(delivery.key);
                     waiting.push(delivery.id);

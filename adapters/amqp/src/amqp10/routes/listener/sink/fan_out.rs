@@ -40,7 +40,12 @@ impl OutgoingAddress {
                     }
                     !receiver.is_closed()
                 });
-                self.metrics.copies_dropped.inc_by(dropped as u64);
+                if copies > 0 {
+                    self.metrics.lose_copies(dropped);
+                } else {
+                    // The route counts the loss of a message that nobody has.
+                    self.metrics.copies_dropped.inc_by(dropped as u64);
+                }
                 if let DeliveryOwner::Route { id, .. } = message.owner {
                     outcomes.push((id, Outcome::Published { copies, dropped }));
                 }
