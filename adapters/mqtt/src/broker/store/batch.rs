@@ -16,14 +16,41 @@ use crate::broker::session::ContentRef;
 use crate::broker::session::message::{ContentLocation, Message};
 use crate::codec::SubscriptionIds;
 
+/// The size above which a message gets a row of its own, even if its first batch has only one copy.
+const LARGE_BYTES: usize = 16 << 10;
+/// The same for a retained message, which every new subscriber gets.
+const LARGE_RETAINED_BYTES: usize = 1 << 10;
+
 /// Reference counts of the message rows that several copies share.
 #[derive(Debug, Default)]
 pub(crate) struct BodyRefCounts {
     copies: HashMap<u64, u32>,
     last: u64,
+    /// Whether further copies of a message may follow in later batches.
+    has_fan_out: bool,
 }
 
 impl BodyRefCounts {
+    /// Returns the counts for the listeners' writer. No other writer may create shared rows, because
+    /// their IDs would collide.
+    pub(super) fn for_listeners() -> Self {
+        Self {
+            has_fan_out: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether `message` is worth a shared row for its first copy. Its location never changes,
+    /// so each later copy would otherwise be encoded whole.
+    fn expects_copies(&self, message: &Message) -> bool {
+        let large = if message.publish().retain {
+            LARGE_RETAINED_BYTES
+        } else {
+            LARGE_BYTES
+        };
+        self.has_fan_out && message.cost() > large
+    }
+
     /// Counts a reference found while loading.
     pub(super) fn add_loaded(&mut self, body: u64) {
         *self.copies.entry(body).or_default() += 1;
@@ -144,7 +171,7 @@ impl RowBatch {
         for (key, copy) in queued {
             let message = &copy.message;
             let stored = message.store_as(|| {
-                if !shared.contains(&Arc::as_ptr(message)) {
+                if !shared.contains(&Arc::as_ptr(message)) && !bodies.expects_copies(message) {
                     return ContentLocation::Inline;
                 }
                 bodies.last += 1;

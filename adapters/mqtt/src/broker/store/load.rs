@@ -163,7 +163,7 @@ impl LoadedStore {
         let mut copies = CopyLoader {
             clock: &clock,
             contents: scanner.contents(&clock).await?,
-            bodies: BodyRefCounts::default(),
+            bodies: BodyRefCounts::for_listeners(),
             shared_queues: HashMap::new(),
             ownerless: HashMap::new(),
             presumed_sent_bytes: 0,
@@ -392,7 +392,8 @@ impl StoreScanner<'_> {
                 && let Some(message) = decode_message(row, clock, ContentLocation::Inline)
             {
                 let retained: &mut Vec<_> = retained.entry(group.0).or_default();
-                retained.push((message, publisher));
+                // No queue has a row for it yet, so its copies can still share one.
+                retained.push((Arc::new(message.duplicate()), publisher));
             }
         }
         Ok(retained)

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use weida_engine::Principal;
 use weida_engine::access::account::{Account, Resource};
 use weida_engine::config::{Count, Size};
+use weida_engine::{Principal, Store as _};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{Config, QueueFull};
 use weida_mqtt::testing::message;
@@ -158,6 +158,34 @@ async fn messages_for_an_offline_fleet_move_to_the_store() {
     for name in &names {
         let mut device = Client::connect(server.addr, persistent_options(name)).await;
         receive(&mut device, 2).await;
+    }
+}
+
+#[tokio::test]
+async fn retained_message_is_stored_once_for_subscribers_that_come_one_by_one() {
+    const BYTES: usize = 100_000;
+    for restarts in [false, true] {
+        let disk = Disk::new();
+        let stored_bytes = || disk.open().space().unwrap().bytes;
+        let mut server = TestServer::with_disk(persistent_config(), &disk).await;
+        let mut office = server.client("office").await;
+        office.retain("firmware", &vec![0; BYTES]).await;
+        if restarts {
+            server.stop().await;
+            server = TestServer::with_disk(persistent_config(), &disk).await;
+        }
+        let mut devices = Vec::new();
+        for number in 0..10 {
+            let options = persistent_options(&format!("device-{number}"));
+            let mut device = Client::connect(server.addr, options).await;
+            device.subscribe("firmware", QoS::AtLeastOnce).await;
+            device.next_message().await;
+            // This waits for a commit, which includes the unacknowledged copy.
+            device.subscribe("other", QoS::AtLeastOnce).await;
+            devices.push(device);
+        }
+        let copies = stored_bytes() / BYTES as u64;
+        assert_eq!(copies, 2, "the retained message, and one for all queues");
     }
 }
 
