@@ -110,11 +110,21 @@ impl<T> Outbox<T> {
     }
 
     /// Removes the messages that have not begun, and returns their tokens.
-    pub(super) fn into_unsent(self) -> impl Iterator<Item = T> {
-        self.waiting
-            .into_iter()
-            .chain(self.ready)
-            .map(|(_, token)| token)
+    pub(super) fn take_unsent(&mut self) -> Vec<T> {
+        let mut tokens = Vec::new();
+        for (message, token) in self.waiting.drain(..).chain(self.ready.drain(..)) {
+            self.bytes -= message.len();
+            tokens.push(token);
+        }
+        self.ready_bytes = 0;
+        self.block_only_incomplete();
+        tokens
+    }
+
+    fn block_only_incomplete(&mut self) {
+        self.blocked.clear();
+        self.blocked
+            .extend(self.incomplete.iter().filter_map(|message| message.key));
     }
 
     fn may_start(&self, message: &Encoded) -> bool {
@@ -164,9 +174,7 @@ impl<T> Outbox<T> {
             return;
         }
         self.incomplete.pop();
-        self.blocked.clear();
-        self.blocked
-            .extend(self.incomplete.iter().filter_map(|message| message.key));
+        self.block_only_incomplete();
         for (message, token) in self.waiting.drain(..).rev() {
             self.ready_bytes += message.len();
             self.ready.push_front((message, token));

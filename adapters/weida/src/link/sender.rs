@@ -144,13 +144,16 @@ impl<T> LinkSender<T> {
         self.unsettled.retain(|_, token| keep(token));
     }
 
+    /// Removes the messages that have not begun, and returns their tokens.
+    pub(crate) fn take_unsent(&mut self) -> Vec<T> {
+        self.end_delay();
+        self.outbox.take_unsent().into_iter().flatten().collect()
+    }
+
     /// Returns the stream, the tokens of the sent messages without a result, and the other tokens.
-    pub(crate) fn into_parts(self) -> (LinkStream, Vec<T>, Vec<T>) {
-        (
-            self.stream,
-            self.unsettled.into_values().collect(),
-            self.outbox.into_unsent().flatten().collect(),
-        )
+    pub(crate) fn into_parts(mut self) -> (LinkStream, Vec<T>, Vec<T>) {
+        let unsent = self.take_unsent();
+        (self.stream, self.unsettled.into_values().collect(), unsent)
     }
 
     /// Sends and receives until the next event.

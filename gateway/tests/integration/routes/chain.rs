@@ -206,3 +206,25 @@ async fn two_sites_with_the_same_names_keep_their_own_order() {
         *next += 1;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_batch_returns_at_a_pause_and_leaves_at_a_flush() {
+    let hub = start_hub().await;
+    let route = site_route(&hub, "r", "").replace(r#""push""#, r#""push", max_delay = "10m""#);
+    let site = TestTopology::start(&route).await;
+    let route = site.route("r");
+    let sent = site.offer("r", [message("plant.7", "1"), message("plant.7", "2")]);
+    wait_for("the batch", || site.counters("r").in_flight == 2).await;
+    route.engine().set_paused(true);
+    wait_for("its return", || site.counters("r").in_flight == 0).await;
+    route.engine().set_paused(false);
+    wait_for("the next batch", || site.counters("r").in_flight > 0).await;
+    assert_eq!(hub.counters("r").received, 0);
+
+    route.engine().flush();
+    let mut sink = hub.sink("r");
+    for payload in ["1", "2"] {
+        assert_eq!(sink.accept().await.payload, payload);
+    }
+    assert_eq!(sent.await, vec![Outcome::Accepted; 2]);
+}

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tracing::debug;
 use weida::codes;
+use weida_engine::engine::SendMode;
 use weida_engine::{
     AckOn, Completer, Delivery, DeliveryId, Level, Outcome, Refusal, Reply, ReplyQueues,
     ReplySender,
@@ -39,6 +41,12 @@ struct Pending {
     is_request: bool,
 }
 
+impl Pending {
+    const fn unavailable(&self) -> (DeliveryId, Outcome) {
+        (self.id, Outcome::Unavailable)
+    }
+}
+
 /// A frame of the peer that the owner of the [`Deliveries`] has to act on.
 pub(super) enum Notice {
     /// See [`Frame::Resync`].
@@ -52,6 +60,7 @@ pub(super) struct Deliveries {
     sender: LinkSender<Pending>,
     route: Arc<WeidaRoute>,
     sink: Completer,
+    modes: watch::Receiver<SendMode>,
     /// The URL or path, for the reasons of failures.
     destination: String,
     ack_on: AckOn,
@@ -84,6 +93,7 @@ impl Deliveries {
             sender: LinkSender::new(stream, options),
             route: Arc::clone(route),
             sink: sink.clone(),
+            modes: sink.send_modes(),
             destination: config.weida.clone(),
             ack_on: route.spec().sink_route().ack_on,
             buffer: BytesMut::new(),
@@ -162,9 +172,22 @@ impl Deliveries {
     /// # Cancel safety
     /// This method is cancel safe.
     pub(super) async fn advance(&mut self) -> Result<Option<Notice>, StreamEnd> {
+        let mode = *self.modes.borrow_and_update();
+        match mode {
+            SendMode::Normal => {}
+            SendMode::Flush => self.stop_delaying(),
+            SendMode::Paused => {
+                let unsent = self.sender.take_unsent();
+                if !unsent.is_empty() {
+                    self.sink.complete(unsent.iter().map(Pending::unavailable));
+                    return Ok(None);
+                }
+            }
+        }
         let has_requests = self.is_request() && !(self.is_idle() && self.answered.is_empty());
         tokio::select! {
             biased;
+            Ok(()) = self.modes.changed() => {}
             _ = self.sweep.tick(), if has_requests => self.forget_abandoned(),
             event = self.sender.next() => match event? {
                 SenderEvent::Settled(messages, verdict) => self.settle(messages, verdict),
@@ -300,11 +323,8 @@ impl Deliveries {
         }
         // No message makes a gateway close a connection, so none counts as a poison message.
         self.sink.interrupt(sent.iter().map(|message| message.id));
-        self.sink.complete(
-            undelivered
-                .iter()
-                .map(|message| (message.id, Outcome::Unavailable)),
-        );
+        self.sink
+            .complete(undelivered.iter().map(Pending::unavailable));
         if end.is_none() {
             stream.close(code).await;
         }
