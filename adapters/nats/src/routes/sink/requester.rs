@@ -104,6 +104,9 @@ impl Requester {
             while connection.is_writable()
                 && let Some(delivery) = self.unsent.pop_front()
             {
+                if self.sink.end_if_unwanted(&delivery) {
+                    continue;
+                }
                 if let Err((outcome, reason)) = self.send(&delivery, connection, &inbox, now) {
                     self.sink.fail(delivery.id, outcome, reason);
                 }
@@ -197,10 +200,6 @@ impl Requester {
         let deadline = delivery
             .deadline
             .map_or(latest, |deadline| deadline.min(latest));
-        if deadline <= now {
-            let reason = "the request timed out before it was sent";
-            return Err((Outcome::Dropped(DropCause::Expired), reason.to_owned()));
-        }
         let (mut subject, mut headers) = self.encoder.encode(envelope)?;
         let (mut expected, window) = Expected::new(self.policy, envelope.accepts_several_replies);
         let mut payload = &envelope.payload[..];
