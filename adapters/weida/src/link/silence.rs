@@ -8,7 +8,7 @@ use weida::RawConnection;
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 /// It is also silent if other packets arrive, but no acknowledgement for this long and three round
 /// trips. On a slow line, an acknowledgement can wait behind the hub's data.
-const UNHEARD_AFTER: Duration = Duration::from_secs(10);
+const UNACKNOWLEDGED_AFTER: Duration = Duration::from_secs(10);
 /// Acknowledgements get no answer, but they are not repeated either.
 const MAX_UNANSWERED: u64 = 2;
 
@@ -94,9 +94,10 @@ impl SilenceDetector {
         let unanswered = self
             .datagrams
             .update(traffic.datagrams, MAX_UNANSWERED, elapsed);
-        let unheard = self.frames.update(traffic.frames, 0, elapsed);
+        let unacknowledged = self.frames.update(traffic.frames, 0, elapsed);
         let round_trips = 3 * traffic.rtt;
-        unanswered > SILENT_AFTER + round_trips || unheard > UNHEARD_AFTER + round_trips
+        unanswered > SILENT_AFTER + round_trips
+            || unacknowledged > UNACKNOWLEDGED_AFTER + round_trips
     }
 }
 
@@ -122,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_acknowledgement_shows_that_the_hub_hears_the_site() {
+    fn only_an_acknowledgement_shows_that_packets_reach_the_hub() {
         assert_eq!(silent_at((0, 0), (0, 0)), None, "idle");
         assert_eq!(silent_at((5, 5), (5, 1)), None, "uploading");
         assert_eq!(silent_at((5, 50), (0, 0)), None, "only downloading");

@@ -13,6 +13,10 @@ use crate::broker::session::copy::SharedQueue;
 use crate::codec::QoS;
 use crate::state::OutboundWindow;
 
+fn is_qos0(entry: &BacklogEntry) -> bool {
+    matches!(entry, BacklogEntry::InMemory(copy) if copy.qos == QoS::AtMostOnce)
+}
+
 impl OutboundQueue {
     /// Restores the queue of an offline client. Each entry has a flag for whether PUBREC was
     /// received.
@@ -27,8 +31,7 @@ impl OutboundQueue {
     ) {
         self.client = ClientState::Offline;
         self.metrics.sessions_offline.add(1);
-        let is_qos0 = |(entry, _): &mut (BacklogEntry, bool)| matches!(entry, BacklogEntry::InMemory(copy) if copy.qos == QoS::AtMostOnce);
-        for (entry, _) in copies.extract_if(.., is_qos0) {
+        for (entry, _) in copies.extract_if(.., |(entry, _)| is_qos0(entry)) {
             if let BacklogEntry::InMemory(mut copy) = entry {
                 // With a row, a crash could make the copy arrive twice.
                 self.persister.unstore_copy(&mut copy);
