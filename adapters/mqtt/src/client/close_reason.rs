@@ -38,8 +38,10 @@ pub(super) struct CloseReason {
 pub(super) enum Denial {
     /// It has answered the message with Not Authorized.
     Named,
-    /// It has only sent DISCONNECT with that code, as for a message at QoS 0.
+    /// It has only sent DISCONNECT with that code.
     Unnamed,
+    /// The same, after a message at QoS 0, which the broker cannot deny in another way.
+    AfterQos0,
 }
 
 impl CloseReason {
@@ -81,8 +83,8 @@ impl CloseReason {
     /// Returns whether a message that we sent may have caused the connection to end.
     pub(super) const fn may_be_caused_by_message(&self) -> bool {
         match self.kind {
-            // That message has its outcome, and those still in flight are not to blame.
-            _ if matches!(self.denial, Some(Denial::Named)) => false,
+            // The denied message has its outcome, and those still in flight are not to blame.
+            _ if matches!(self.denial, Some(Denial::Named | Denial::AfterQos0)) => false,
             DisconnectKind::Lost => true,
             DisconnectKind::Stalled => self.has_unanswered_publish,
             DisconnectKind::Refused => !matches!(self.code, Some(code) if code.is_outage()),

@@ -34,6 +34,7 @@ use crate::broker::io::close;
 use crate::broker::store::{BrokerRows, StoredSession};
 use crate::codec::{ClientId, ReasonCode, TopicFilter, Utf8Bytes};
 use crate::config::client::URLS;
+use crate::routes::client::DENIAL_CLOSE_TIME;
 
 /// Maximum reconnect delay after a disconnect that a message may have caused. The route needs
 /// several connections to identify a poison message, and its other messages wait meanwhile.
@@ -44,8 +45,6 @@ const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
 /// The reconnect delay after repeated takeovers, which stops the two processes from continually
 /// disconnecting each other.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
-/// A close within this time after a denied message is the broker's reaction to it.
-const DENIAL_CLOSE_TIME: Duration = Duration::from_secs(1);
 /// This many reconnects after a denial within [`DENIAL_WINDOW`] have no delay.
 const MAX_QUICK_RECONNECTS: usize = 10;
 const DENIAL_WINDOW: Duration = Duration::from_secs(60);
@@ -331,6 +330,7 @@ impl<D: Dial> BrokerConnection<D> {
     fn detect_denial(&mut self, close_reason: &mut CloseReason) {
         let now = Instant::now();
         let denied_at = self.session.denied_at.take();
+        let has_sent_qos0 = std::mem::take(&mut self.session.has_sent_qos0);
         let is_recent = denied_at.is_some_and(|at| now < at + DENIAL_CLOSE_TIME);
         let may_be_reaction =
             close_reason.denial.is_some() || close_reason.kind == DisconnectKind::Lost;
@@ -339,6 +339,9 @@ impl<D: Dial> BrokerConnection<D> {
             self.session.endpoints.sinks.remember_denial(now);
         } else if close_reason.denial.is_some() {
             self.session.metrics.unnamed_denials.fetch_add(1, Relaxed);
+            if has_sent_qos0 {
+                close_reason.denial = Some(Denial::AfterQos0);
+            }
         }
     }
 

@@ -59,6 +59,8 @@ pub(super) struct ClientSession {
     pub(super) release_interrupted_at: Option<Instant>,
     /// When the broker last answered a message on this connection with Not Authorized.
     pub(super) denied_at: Option<Instant>,
+    /// Whether this connection has sent a message at QoS 0.
+    pub(super) has_sent_qos0: bool,
     /// Whether the broker has ever left a message unacknowledged while acknowledging a later one.
     pub(super) skips_publishes: bool,
     /// The filters whose retained sets `retained` cannot compare with what the routes have
@@ -96,6 +98,7 @@ impl ClientSession {
             interrupted_qos2: HashMap::new(),
             release_interrupted_at: None,
             denied_at: None,
+            has_sent_qos0: false,
             skips_publishes: false,
             uncertain: Vec::new(),
             held_row: None,

@@ -29,7 +29,7 @@ use weida_engine::{
 pub(crate) use self::held::HeldValuesRow;
 use self::requests::BrokerRequests;
 use self::sink::{BrokerRouteSink, BrokerSinks};
-pub(crate) use self::sink::{PendingDelivery, negotiate, outcome_of};
+pub(crate) use self::sink::{DENIAL_CLOSE_TIME, PendingDelivery, negotiate, outcome_of};
 use self::source::{BrokerRouteSource, BrokerSources};
 pub(crate) use self::source::{
     Disposition, IncomingPublish, Novelty, PublishDefect, RoutingResult,

@@ -127,6 +127,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.fail_next(qos, outcome, "the route's timeout has ended".into());
             return Ok(());
         }
+        // The message may have waited for the store.
+        if !dup && pending.is_some_and(|pending| self.session.endpoints.sinks.is_paused(pending)) {
+            self.fail_next(qos, Outcome::Unavailable, "the route was paused".into());
+            return Ok(());
+        }
         if qos > self.granted.max_qos {
             let reason = "the broker does not support the message's QoS";
             self.fail_next(qos, Outcome::Refused(Refusal::Unsupported), reason.into());
@@ -230,6 +235,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let (result, outcome, reason) = match written {
             Ok(_) => {
                 let session = &mut *self.session;
+                session.has_sent_qos0 = true;
                 session.metrics.packets_out(PacketType::Publish).add(1);
                 if !self.granted.version.is_v5()
                     && session.endpoints.sources.is_subscribed(&publish.topic)
@@ -318,7 +324,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 if code == ReasonCode::NotAuthorized {
                     self.session.denied_at = Some(self.now);
                     if let Some((pending, reason)) = pending.zip(reason.clone()) {
-                        self.session.endpoints.sinks.on_denied(pending, reason);
+                        self.session
+                            .endpoints
+                            .sinks
+                            .on_denied(pending, reason, self.now);
                     }
                 }
                 self.complete(sent, outcome, reason);

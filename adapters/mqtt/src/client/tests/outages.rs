@@ -456,3 +456,73 @@ async fn denial_at_qos_0_blames_no_topic_and_reconnects_ten_times_without_a_dela
     assert!(start.elapsed() < Duration::from_secs(10));
     fixture.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn denial_at_qos_0_makes_no_poison_message_of_one_in_flight() {
+    let route_table = MemoryRouteTable::new();
+    route_table.store_dead_letters();
+    route_table.add_route("allowed", RouteSettings::default());
+    let denied = route_table.add_egress("denied", 8);
+    let sinks = vec![sink("allowed", 1), sink("denied", 0)];
+    let mut fixture = Fixture::start(broker(), route_table.clone(), Vec::new(), sinks);
+    let _source = feed(&route_table, "allowed", &["good"]);
+    for _ in 0..12 {
+        let mut peer = fixture.accept_connection(true).await;
+        let _outcome = denied.push(envelope("lab", "1"));
+        // Whichever message is first, a suspect would be sent alone.
+        peer.expect_publish().await;
+        peer.expect_publish().await;
+        peer.write_raw(b"\xe0\x01\x87").await;
+    }
+    let mut peer = fixture.accept_connection(true).await;
+    let publish = peer.expect_publish().await;
+    peer.acknowledge(&publish).await;
+    peer.expect_idle().await;
+    assert_eq!(route_table.counters("allowed").delivered, 1);
+    fixture.stop().await;
+}
+
+/// Mosquitto keeps the connection after a denial.
+#[tokio::test(start_paused = true)]
+async fn denied_topic_is_forgotten_once_a_connection_outlives_a_denial() {
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
+    let deny = async |peer: &mut ScriptedBroker| {
+        let outcome = out.push(envelope("lab", "1"));
+        let packet_id = peer.expect_publish().await.packet_id.unwrap();
+        peer.puback(packet_id, ReasonCode::NotAuthorized).await;
+        outcome.await
+    };
+    deny(&mut fixture.accept_connection(false).await).await;
+    let mut peer = fixture.accept_connection(true).await;
+    // The first message is an offer, and the next one would be due two seconds later.
+    for _ in 0..5 {
+        tokio::time::sleep(Duration::from_millis(1100)).await;
+        let start = Instant::now();
+        deny(&mut peer).await;
+        assert!(start.elapsed().is_zero());
+    }
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_route_does_not_send_what_waits_behind_a_full_socket() {
+    let route_table = MemoryRouteTable::new();
+    let route = route_table.add_route("out", RouteSettings::default());
+    let mut fixture = Fixture::start(broker(), route_table.clone(), vec![], vec![sink("out", 0)]);
+    let mut peer = fixture.accept_connection(false).await;
+    let payload = "x".repeat(64 << 10);
+    let _source = feed(&route_table, "out", &[payload.as_str(); 40]);
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    let written = route.counters().delivered;
+    assert!(route.counters().in_flight > 0);
+    route.set_paused(true);
+    for _ in 0..written {
+        peer.expect_publish().await;
+    }
+    peer.expect_idle().await;
+    route.set_paused(false);
+    for _ in written..40 {
+        peer.expect_publish().await;
+    }
+    fixture.stop().await;
+}

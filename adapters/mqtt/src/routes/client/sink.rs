@@ -30,6 +30,8 @@ const MAX_BATCH: usize = 128;
 const SUSPECT_AFTER_ATTEMPTS: u32 = 2;
 /// How long a request waits for its reply if it has no deadline.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+/// A close within this time after a denied message is the broker's reaction to it.
+pub(crate) const DENIAL_CLOSE_TIME: Duration = Duration::from_secs(1);
 
 /// One route that writes to the broker.
 pub(crate) struct BrokerRouteSink {
@@ -202,6 +204,8 @@ pub(crate) struct BrokerSinks {
     is_suspect_pending: bool,
     /// The sink, the message and the reason of the last denial on this connection.
     last_denial: Option<(usize, Permission, Reason)>,
+    /// When the broker first denied a message on this connection.
+    first_denial_at: Option<Instant>,
     retain_available: bool,
     has_warned_of_retain: bool,
     pub(crate) accepted: AcceptedTopics,
@@ -221,6 +225,7 @@ impl BrokerSinks {
             pending: 0,
             is_suspect_pending: false,
             last_denial: None,
+            first_denial_at: None,
             retain_available: false,
             has_warned_of_retain: false,
             accepted: AcceptedTopics::default(),
@@ -260,6 +265,7 @@ impl BrokerSinks {
         }
         self.pending = 0;
         self.last_denial = None;
+        self.first_denial_at = None;
         for sink in &mut self.sinks {
             sink.set_qos(negotiate(&sink.config, granted, may_lower_qos));
         }
@@ -313,6 +319,10 @@ impl BrokerSinks {
         &self.sinks[pending.sink].config.route.id
     }
 
+    pub(crate) fn is_paused(&self, pending: &PendingDelivery) -> bool {
+        self.sinks[pending.sink].handle.is_paused()
+    }
+
     /// Returns the next message to send. `capacity` is the free part of the send window.
     ///
     /// Returns `None` if there is no message or the next one must wait. Only a new message wakes
@@ -330,6 +340,11 @@ impl BrokerSinks {
             }
             let sink = self.sinks.get(self.current)?;
             let oldest = self.batch.last()?;
+            // The batch may have waited behind a full socket.
+            if sink.handle.is_paused() {
+                self.return_unsent(None);
+                continue;
+            }
             if self.must_wait(oldest, sink.qos, capacity) {
                 return None;
             }
@@ -341,6 +356,11 @@ impl BrokerSinks {
             let request = self.open_request(&delivery, &mut publish, requests, now);
             let pending = self.start_delivery(delivery, &publish, request);
             let denied = &mut self.sinks[self.current].denied;
+            if (self.first_denial_at).is_some_and(|at| at + DENIAL_CLOSE_TIME <= now) {
+                // The connection has outlived a denial, so an earlier close had another cause, and
+                // the broker can answer for itself.
+                denied.record_accepted(&pending.permission);
+            }
             match denied.check(&pending.permission, now) {
                 TopicAccess::Unknown => {}
                 TopicAccess::Due => denied.record_offer(&pending.permission, now),
@@ -366,7 +386,8 @@ impl BrokerSinks {
     }
 
     /// Records that the broker has answered a message with Not Authorized.
-    pub(crate) fn on_denied(&mut self, pending: &PendingDelivery, reason: Reason) {
+    pub(crate) fn on_denied(&mut self, pending: &PendingDelivery, reason: Reason, now: Instant) {
+        self.first_denial_at.get_or_insert(now);
         self.last_denial = Some((pending.sink, pending.permission.clone(), reason));
     }
 
