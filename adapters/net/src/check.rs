@@ -218,8 +218,7 @@ fn check_verifier(config: &ServerTlsConfig, section: &Section, out: &mut Diagnos
     let (key, help) = if let TlsError::RevocationList { path, problem } = &error {
         ("client_crl_file", problem.remedy(path))
     } else {
-        let help =
-            "keep only valid CA certificates in the file, and at least one that is not revoked";
+        let help = "keep only valid CA certificates in the file";
         ("client_ca_file", help.to_owned())
     };
     out.unavailable("E025", section.value(key), error.to_string(), help);

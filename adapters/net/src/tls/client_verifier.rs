@@ -5,7 +5,10 @@ use std::sync::Arc;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use sha2::{Digest, Sha256};
 use weida_engine::config::{ClientAuth, ServerTlsConfig};
@@ -31,16 +34,20 @@ pub(crate) fn client_verifier(
     let lists = config.client_crl_file.as_deref();
     let lists = lists.map(|path| RevocationLists::read(path, &authorities));
     let lists = lists.transpose()?;
-    let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        trust.update(&authority);
+    authorities.iter().for_each(|ca| trust.update(ca));
+    let mut anchors = authorities.clone();
+    if let Some(lists) = &lists {
         // A chain ends at the first CA of the file, whose own revocation rustls does not check.
-        if !lists
-            .as_ref()
-            .is_some_and(|lists| lists.revokes(&authority))
-        {
-            roots.add(authority)?;
-        }
+        lists.remove_revoked(&mut anchors);
+    }
+    let is_all_revoked = anchors.is_empty();
+    if is_all_revoked {
+        // rustls builds no verifier without a CA, and after an error the old one would stay in use.
+        anchors = authorities;
+    }
+    let mut roots = RootCertStore::empty();
+    for anchor in anchors {
+        roots.add(anchor)?;
     }
     let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     if config.client_auth() == ClientAuth::Optional {
@@ -55,6 +62,7 @@ pub(crate) fn client_verifier(
     let verifier = RevocationVerifier {
         leaf: builder.clone().only_check_end_entity_revocation().build()?,
         chain: builder.allow_unknown_revocation_status().build()?,
+        is_all_revoked,
     };
     Ok((Arc::new(verifier), trust.finalize().into()))
 }
@@ -65,6 +73,8 @@ pub(crate) fn client_verifier(
 struct RevocationVerifier {
     leaf: Arc<dyn ClientCertVerifier>,
     chain: Arc<dyn ClientCertVerifier>,
+    /// Whether every CA of the listener is revoked.
+    is_all_revoked: bool,
 }
 
 impl ClientCertVerifier for RevocationVerifier {
@@ -74,6 +84,9 @@ impl ClientCertVerifier for RevocationVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        if self.is_all_revoked {
+            return Err(CertificateError::Revoked.into());
+        }
         if !intermediates.is_empty() {
             self.chain.verify_client_cert(leaf, intermediates, now)?;
         }
@@ -121,13 +134,13 @@ mod tests {
         BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer,
         DnType, IsCa, KeyIdMethod, KeyPair, RevokedCertParams, date_time_ymd,
     };
-    use rustls::CertificateError;
 
     use super::*;
     use crate::tls::UnusableList;
 
     type Authority = CertifiedIssuer<'static, KeyPair>;
 
+    const ROOT: u64 = 1;
     const DEVICE: u64 = 7;
     const INTERMEDIATE: u64 = 2;
 
@@ -137,6 +150,7 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate().unwrap();
         let Some(parent) = parent else {
+            params.serial_number = Some(ROOT.into());
             return CertifiedIssuer::self_signed(params, key).unwrap();
         };
         params.serial_number = Some(INTERMEDIATE.into());
@@ -245,6 +259,25 @@ mod tests {
             let verifier = verifier(authorities, lists).unwrap();
             assert_eq!(refusal(&*verifier, &issuer, sent), expected);
         }
+    }
+
+    #[test]
+    fn revocation_covers_every_ca_below_but_never_a_root() {
+        use CertificateError::{Revoked, UnknownIssuer};
+
+        let root = authority("root", None);
+        let region = authority("region", Some(&root));
+        let plant = authority("plant", Some(&region));
+        let line = authority("line", Some(&plant));
+        let of_root = list(&root, 2020, 1, &[ROOT, INTERMEDIATE]);
+        let of_line = list(&line, 2020, 1, &[]);
+        let of_region = list(&region, 2020, 1, &[]);
+        let lists = [&*of_root, &*of_region, &*of_line];
+        let all = verifier(&[&line, &plant, &region, &root], &lists).unwrap();
+        assert_eq!(refusal(&*all, &line, &[]), Some(UnknownIssuer));
+        assert_eq!(refusal(&*all, &root, &[]), None);
+        let only_revoked = verifier(&[&region], &lists).unwrap();
+        assert_eq!(refusal(&*only_revoked, &region, &[]), Some(Revoked));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 use webpki::{CertRevocationList, EndEntityCert, OwnedCertRevocationList};
 
 use super::{TlsError, provider, read_pem};
-use crate::certificate::{ListFields, serial_number};
+use crate::certificate::{ListFields, names_as_issuer, serial_number};
 
 /// The reason why a revocation list cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -86,8 +86,21 @@ impl RevocationLists {
         Ok(selected)
     }
 
+    /// Removes the revoked CAs from `authorities`, and all CAs below them.
+    pub(crate) fn remove_revoked(&self, authorities: &mut Vec<CertificateDer<'_>>) {
+        // Nothing revokes a root. Its serial number can equal that of a certificate that it issued.
+        let is_root = |authority: &CertificateDer<'_>| names_as_issuer(authority, authority);
+        let listed = authorities.extract_if(.., |ca| !is_root(ca) && self.revokes(ca));
+        let mut revoked = Vec::from_iter(listed);
+        while let Some(issuer) = revoked.pop() {
+            let below =
+                authorities.extract_if(.., |ca| !is_root(ca) && names_as_issuer(ca, &issuer));
+            revoked.extend(below);
+        }
+    }
+
     /// Returns whether a list of its issuer has the serial number of `certificate`.
-    pub(crate) fn revokes(&self, certificate: &CertificateDer<'_>) -> bool {
+    fn revokes(&self, certificate: &CertificateDer<'_>) -> bool {
         let Some((issuer, serial)) = serial_number(certificate) else {
             return false;
         };
