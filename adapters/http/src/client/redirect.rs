@@ -31,6 +31,15 @@ pub(crate) enum Unfollowed {
     TooMany,
 }
 
+/// The reason why a request has no response.
+#[derive(Debug)]
+pub(crate) enum Unanswered {
+    /// The configured server has failed.
+    Server(HttpError),
+    /// Another origin may have received the request. That says nothing about the configured server.
+    Elsewhere(HttpError),
+}
+
 /// Checks whether a request with this `method` may follow a redirect from one origin to another.
 pub(crate) fn check(
     method: &Method,
@@ -57,7 +66,7 @@ impl Redirects {
     /// be followed, returns that one.
     ///
     /// # Errors
-    /// Fails only if the configured server does. Another origin says nothing about its health.
+    /// Fails if a request gets no response, unless it is to another origin that cannot be reached.
     pub(crate) async fn follow(
         &self,
         client: &Client,
@@ -65,7 +74,7 @@ impl Redirects {
         mut response: Response,
         path: RoutePath<'_>,
         limit: BodyLimit,
-    ) -> Result<Response, HttpError> {
+    ) -> Result<Response, Unanswered> {
         let mut origin = client.url.clone();
         let mut trust = client.trust;
         let mut followed = 0;
@@ -94,17 +103,19 @@ impl Redirects {
             *request.uri_mut() = redirect.target;
             followed += 1;
             if trust == client.trust {
-                response = client.send(request.clone(), path, limit).await?;
+                let result = client.send(request.clone(), path, limit).await;
+                response = result.map_err(Unanswered::Server)?;
                 continue;
             }
             let other = self.client_for(client, &origin, trust);
             response = match other.send(request.clone(), path, limit).await {
                 Ok(answer) => answer,
-                Err(error) if trust.gets_credentials => return Err(error),
-                Err(error) => {
+                Err(error) if trust.gets_credentials => return Err(Unanswered::Server(error)),
+                Err(error @ HttpError::Connect(_)) => {
                     response.redirect_note = Some(format!("the redirect failed: {error}"));
                     break;
                 }
+                Err(error) => return Err(Unanswered::Elsewhere(error)),
             };
             if !trust.gets_credentials {
                 let note = format!("a redirect has led to {origin}, which gets no login or header");

@@ -1,4 +1,7 @@
-use weida_testkit::{eventually, free_address};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weida_testkit::{eventually, free_address, skip_time};
 
 use super::TIMEOUT;
 use super::server::{Webhook, message};
@@ -87,6 +90,22 @@ async fn unreachable_target_is_not_an_outage_of_the_configured_server() {
     let redirect = format!("302\r\nlocation: http://{}/", free_address());
     hook.next().await.respond(&redirect);
     wait_for_status(&hook, "the redirect failed: cannot connect").await;
+}
+
+#[tokio::test]
+async fn timeout_at_another_origin_is_a_timeout() {
+    let broker = "url = 'http://ADDRESS'\nhttp.request_timeout = '1m'";
+    let mut hook = Webhook::with_broker(broker, GET).await;
+    let mut other = Webhook::start("").await;
+    hook.send("t", &["1"]).await;
+    let redirect = format!("302\r\nlocation: http://{}/", other.address);
+    hook.next().await.respond(&redirect);
+    let _unanswered = other.next().await;
+    skip_time(Duration::from_secs(61)).await;
+    wait_for_status(&hook, "the redirect failed: the server did not respond").await;
+    let status = hook.table.route("r").status(Instant::now());
+    let reason = status.reason.unwrap();
+    assert!(reason.remedy().unwrap().contains("request_timeout"));
 }
 
 /// The test's server is the proxy, behind which a host name counts as public.

@@ -21,7 +21,7 @@ use weida_net::http::{BodyError, HttpError};
 use super::outbox::Batch;
 use super::request::RequestEncoder;
 use crate::client::connection::{BodyLimit, Client, Response};
-use crate::client::redirect::Redirects;
+use crate::client::redirect::{Redirects, Unanswered};
 use crate::client::response;
 use crate::codec::compression::{Coding, Decoder};
 use crate::routes::headers;
@@ -409,11 +409,18 @@ impl Sender {
                 )
                 .await
             }
-            result => result,
+            result => result.map_err(Unanswered::Server),
         };
         match result {
             Ok(response) => Ok(response),
-            Err(error) => Err(Box::pin(self.classify(error)).await),
+            Err(Unanswered::Server(error)) => Err(Box::pin(self.classify(error)).await),
+            Err(Unanswered::Elsewhere(error)) => {
+                let reason = format!("the redirect failed: {error}");
+                let mut failure = Failure::new(Outcome::Unavailable, reason);
+                failure.may_have_arrived = true;
+                failure.has_timed_out = matches!(error, HttpError::TimedOut(_));
+                Err(failure)
+            }
         }
     }
 
