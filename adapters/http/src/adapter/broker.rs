@@ -187,8 +187,8 @@ impl BrokerClient<HttpBroker> for ServerClient {
             let route = end.spec.sink_route();
             let handle = cx.sink(&route.id)?;
             let encoder = RequestEncoder::new(&server, &end.config, route);
-            let ordering = end.spec.settings.ordering;
-            sink = Some(RouteSink::new(handle, encoder, &end.config, ordering));
+            let settings = &end.spec.settings;
+            sink = Some(RouteSink::new(handle, encoder, &end.config, settings));
         }
         let metrics = Arc::clone(&self.metrics);
         let connector = RouteConnector::new(server, self.pool.clone(), metrics, sink);

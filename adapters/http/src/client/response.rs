@@ -11,8 +11,8 @@ use weida_net::{BrokerUrl, CHECK_PROXY};
 
 use super::secrets::RequestSecrets;
 
-/// The longest `Retry-After` that is obeyed.
-pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(3600);
+/// The longest `Retry-After` that is obeyed, which covers a monthly quota.
+pub(crate) const MAX_PAUSE: Duration = Duration::from_hours(31 * 24);
 /// The pause after a 429 response without `Retry-After`.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 /// The most bytes of a body that an error shows. [`Untrusted`] would cut InfluxDB's report of a

@@ -16,7 +16,7 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
-use weida_engine::engine::{CallLimit, Ordering, SendMode};
+use weida_engine::engine::{CallLimit, Ordering, RouteSettings, SendMode};
 use weida_engine::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, Retry,
@@ -32,6 +32,8 @@ use crate::config::broker::{Server, SinkConfig};
 
 /// After this many timeouts and 502, 503 or 504 responses in a row, a route tries the next address.
 const FAILOVER_AFTER: u32 = 3;
+/// The longest `Retry-After` that is obeyed while messages pile up.
+const MAX_PAUSE_WITH_BACKLOG: Duration = Duration::from_hours(1);
 /// The delay is short, because a single message may be the cause.
 const UNAVAILABLE: Disconnect =
     Disconnect::new(DisconnectKind::Refused, "the server is unavailable")
@@ -114,6 +116,8 @@ pub(crate) struct RouteSink {
     calls: Arc<Mutex<CallLimit>>,
     /// The end of the pause that the server has asked for.
     paused_until: Option<Instant>,
+    /// Whether the source is a timer, whose messages do not pile up during a pause.
+    is_timer: bool,
     /// Why the sink stops. It then only waits for the requests in flight.
     stopping: Option<Disconnect>,
 }
@@ -123,10 +127,10 @@ impl RouteSink {
         handle: SinkHandle,
         encoder: RequestEncoder,
         config: &SinkConfig,
-        ordering: Ordering,
+        settings: &RouteSettings,
     ) -> Self {
         // Requests stay concurrent, because the route gives each a key of its own.
-        let is_ordered = config.ordered || ordering != Ordering::None;
+        let is_ordered = config.ordered || settings.ordering != Ordering::None;
         if is_ordered && config.batch.is_none() {
             handle.limit_to_one_per_key();
         }
@@ -137,6 +141,7 @@ impl RouteSink {
             outbox: Outbox::new(is_ordered, config.batch.as_ref()),
             calls: Arc::default(),
             paused_until: None,
+            is_timer: settings.tick_period.is_some(),
             stopping: None,
         }
     }
@@ -254,7 +259,10 @@ impl RouteSink {
             self.handle
                 .fail(id, Outcome::Unavailable, failure.reason.clone());
         }
-        if let Some(pause) = failure.pause {
+        if let Some(mut pause) = failure.pause {
+            if !self.is_timer {
+                pause = pause.min(MAX_PAUSE_WITH_BACKLOG);
+            }
             self.paused_until = self.paused_until.max(Some(Instant::now() + pause));
             self.return_unsent(&failure.reason);
         }

@@ -211,13 +211,27 @@ async fn retry_after_pauses_every_topic() {
     assert_ne!(first.body, second.body);
 }
 
+#[tokio::test]
+async fn only_a_timer_pauses_for_more_than_an_hour() {
+    for (to, seconds) in [("", 3600), ("# timer", 86_400)] {
+        let mut hook = Webhook::start(to).await;
+        hook.send("a", &["1"]).await;
+        hook.next().await.respond("429\r\nretry-after: 86400");
+        assert!(eventually(|| hook.status().contains("429"), TIMEOUT).await);
+        skip_time(Duration::from_secs(seconds - 60)).await;
+        hook.assert_silent().await;
+        skip_time(Duration::from_secs(60)).await;
+        hook.expect("1").await;
+    }
+}
+
 #[test]
 fn retry_after_may_be_a_date_on_the_servers_clock() {
     let field = |name: &str, value: &str| (name.parse().unwrap(), value.parse().unwrap());
     let date = field("date", "Sun, 06 Nov 1994 08:49:00 GMT");
     for (value, seconds) in [
         ("Sun, 06 Nov 1994 08:49:37 GMT", 37),
-        ("99999999", 3600),
+        ("99999999", 31 * 86_400),
         ("x", 1),
     ] {
         let fields = HeaderMap::from_iter([date.clone(), field("retry-after", value)]);

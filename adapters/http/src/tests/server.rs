@@ -162,6 +162,10 @@ impl Webhook {
             let route = &mut Arc::get_mut(&mut spec.sinks[0].spec).unwrap().route;
             route.response_evaluator = Some(Arc::new(StatusPerLine));
         }
+        if to.contains("# timer") {
+            let settings = &mut Arc::get_mut(&mut spec.sinks[0].spec).unwrap().settings;
+            settings.tick_period = Some(Duration::from_secs(60));
+        }
         let table = MemoryRouteTable::new();
         let settings = RouteSettings {
             dead_letter: DeadLetterTarget::Store,
