@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weida_engine::AckOn;
 use weida_engine::engine::PlanKind;
 use weida_gateway::config::{Severity, json_schema};
 use weida_gateway::registry;
@@ -129,6 +130,8 @@ struct Exception {
     source: Option<&'static str>,
     /// Parts of the keys that may also get other errors.
     keys: &'static [&'static str],
+    /// Whether `ack_on` is the only part of the guarantee that may differ.
+    is_only_ack_on: bool,
     reason: &'static str,
 }
 
@@ -136,32 +139,38 @@ const EXCEPTIONS: [Exception; 5] = [
     Exception {
         source: None,
         keys: &["overflow = 'reject'"],
+        is_only_ack_on: false,
         reason: "a reader cannot refuse a message that other readers may have taken",
     },
     Exception {
         source: None,
         keys: &["to = 'broker'"],
+        is_only_ack_on: false,
         reason: "a reader cannot return such a message to the source's broker either",
     },
     Exception {
         source: None,
         keys: &["topic_mapping"],
+        is_only_ack_on: false,
         reason: "topics at a path have weida's spelling, so each route maps its own leg",
     },
     Exception {
         source: Some("timer"),
         keys: &["'block'", "'drop-oldest'", "ack_on = 'sent'"],
+        is_only_ack_on: false,
         reason: "a timer does not wait for its readers, so they are at-most-once",
     },
     Exception {
         source: Some("weida publisher"),
         keys: &[],
+        is_only_ack_on: true,
         reason: "a reader waits for confirmations, which the messages of former writers need",
     },
 ];
 
-/// Returns the codes of the errors, or else the guarantee of the route `r`.
-fn verdict(text: &str) -> Result<String, BTreeSet<&'static str>> {
+/// Returns the codes of the errors, or else the `ack_on` of the route `r` and the rest of its
+/// guarantee.
+fn verdict(text: &str) -> Result<(AckOn, String), BTreeSet<&'static str>> {
     let (config, _) = load_with(text, &[]).map_err(|problems| {
         let errors = problems
             .iter()
@@ -172,17 +181,9 @@ fn verdict(text: &str) -> Result<String, BTreeSet<&'static str>> {
     let settings = &route.settings;
     let times = (settings.timeout, settings.tick_period);
     let order = (settings.ordering, route.source.origin.ordering_unit);
-    let acks = (route.route.ack_on, settings.acks_in_order);
-    Ok(format!(
-        "{:?}",
-        (
-            PlanKind::of(settings),
-            settings.dead_letter,
-            times,
-            order,
-            acks
-        )
-    ))
+    let plan = (PlanKind::of(settings), settings.dead_letter);
+    let rest = (plan, times, order, settings.acks_in_order);
+    Ok((route.route.ack_on, format!("{rest:?}")))
 }
 
 /// Returns a direct route with `keys`, and the same route split at a path.
@@ -223,8 +224,11 @@ fn split_route_has_the_errors_and_the_guarantee_of_the_direct_one() {
                 _ if exception.keys.iter().any(|key| keys.contains(key)) => {
                     exception.source.is_none_or(|name| name == source.0)
                 }
-                Some(name) => name == source.0 && direct.as_ref().err() == split.as_ref().err(),
-                None => false,
+                Some(name) if name == source.0 => match (&direct, &split) {
+                    (Ok(direct), Ok(split)) => !exception.is_only_ack_on || direct.1 == split.1,
+                    _ => false,
+                },
+                Some(_) | None => false,
             };
             match EXCEPTIONS.iter().find(applies) {
                 Some(exception) => drop(unneeded.remove(exception.reason)),
