@@ -17,6 +17,7 @@ pub mod limits;
 pub mod names;
 pub mod outcome;
 pub mod payload;
+pub(crate) mod policy;
 pub(crate) mod reason;
 pub mod remedy;
 pub mod reserved;

@@ -115,8 +115,7 @@ enum SourceRow {
     Live,
     Queue,
     Log,
-    /// A message with a [`PriorGuarantee`]: `resends` and `may_be_discarded`.
-    ThroughPath(KindRow, bool, bool),
+    ThroughPath(KindRow, PriorGuarantee),
 }
 
 /// The stored form of a [`SourceKind`].
@@ -138,7 +137,7 @@ impl SourceRow {
         };
         match (envelope.source_mode, envelope.prior_guarantee) {
             (SourceMode::Unacknowledged, _) => Self::Unacknowledged,
-            (_, Some(prior)) => Self::ThroughPath(kind, prior.resends, prior.may_be_discarded),
+            (_, Some(prior)) => Self::ThroughPath(kind, prior),
             (_, None) => plain,
         }
     }
@@ -157,10 +156,7 @@ impl SourceRow {
 
     const fn prior_guarantee(self) -> Option<PriorGuarantee> {
         match self {
-            Self::ThroughPath(_, resends, may_be_discarded) => Some(PriorGuarantee {
-                resends,
-                may_be_discarded,
-            }),
+            Self::ThroughPath(_, prior) => Some(prior),
             Self::AsPlanned | Self::Unacknowledged | Self::Live | Self::Queue | Self::Log => None,
         }
     }
@@ -451,6 +447,8 @@ mod tests {
         before.prior_guarantee = Some(PriorGuarantee {
             resends: true,
             may_be_discarded: false,
+            on_unroutable: Some(weida_engine::engine::Unroutable::DeadLetter),
+            ordering: weida_engine::engine::Ordering::Total,
         });
         before.arrival = NonZeroU64::new(5);
         before.change(|envelope| envelope.payload = "new".into());

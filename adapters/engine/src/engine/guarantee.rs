@@ -8,7 +8,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::settings::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
+use super::settings::{DeadLetterTarget, Ordering, Overflow, RouteSettings, Unroutable};
 use crate::message::envelope::{Envelope, PriorGuarantee, SourceKind, SourceMode};
 
 /// What a route does so that a message arrives.
@@ -203,9 +203,25 @@ impl RouteSettings {
     #[must_use]
     pub fn honour(&self, prior: Option<PriorGuarantee>) -> Option<PriorGuarantee> {
         let mut prior = prior?;
-        let best = self.own_policy?.plan.best();
+        let own = self.own_policy?;
+        let best = own.plan.best();
         prior.resends &= best.resends();
+        if own.unroutable_basis == UnroutableBasis::Configured {
+            prior.on_unroutable = None;
+        }
+        // The ordering belongs to the whole route, so one writer's also applies to the others' messages.
+        prior.ordering = if self.inherits_ordering {
+            prior.ordering.max(self.ordering)
+        } else {
+            Ordering::None
+        };
         best.is_kept().then_some(prior)
+    }
+
+    /// Returns the ordering that the route needs while it has this message.
+    pub(crate) fn ordering_for(&self, envelope: &Envelope) -> Ordering {
+        let prior = self.honour(envelope.prior_guarantee);
+        self.ordering.max(prior.unwrap_or_default().ordering)
     }
 
     /// Returns whether the route keeps a message whatever the current writers of its path say.
@@ -233,6 +249,8 @@ impl RouteSettings {
         Some(PriorGuarantee {
             resends: guarantee.resends(),
             may_be_discarded: drops_unroutable || policy.dead_letter == DeadLetterTarget::Discard,
+            on_unroutable: policy.keeping_unroutable(),
+            ordering: self.ordering_for(envelope),
         })
     }
 
@@ -247,27 +265,39 @@ impl RouteSettings {
         }
     }
 
-    /// Like [`policy`](Self::policy), but one writer's keys do not discard the message of another.
+    /// Like [`policy`](Self::policy), but a message keeps the protection that its own writer gave it.
     #[must_use]
     pub fn policy_for(&self, envelope: &Envelope) -> Policy {
         let mut policy = self.policy();
-        if let Some((prior, own)) = self.honour(envelope.prior_guarantee).zip(self.own_policy)
-            && !prior.may_be_discarded
-        {
-            if policy.dead_letter == DeadLetterTarget::Discard {
-                policy.dead_letter = own.dead_letter;
-            }
-            let is_discarded = match policy.on_unroutable {
-                Unroutable::Drop => true,
-                Unroutable::Filter => prior.resends,
-                Unroutable::Retry | Unroutable::DeadLetter => false,
-            };
-            if is_discarded {
-                policy.on_unroutable = own.on_unroutable;
-                policy.unroutable_basis = own.unroutable_basis;
-            }
+        let Some((prior, own)) = self.honour(envelope.prior_guarantee).zip(self.own_policy) else {
+            return policy;
+        };
+        if policy.dead_letter == DeadLetterTarget::Discard && !prior.may_be_discarded {
+            policy.dead_letter = own.dead_letter;
+        }
+        // A current key that keeps messages wins, so that the operator can change it for a backlog.
+        if policy.keeping_unroutable().is_some() {
+            return policy;
+        }
+        let is_discarded = match policy.on_unroutable {
+            Unroutable::Drop => true,
+            Unroutable::Filter => prior.resends,
+            Unroutable::Retry | Unroutable::DeadLetter => false,
+        };
+        if let Some(on_unroutable) = prior.on_unroutable {
+            policy.on_unroutable = on_unroutable;
+            policy.unroutable_basis = UnroutableBasis::Configured;
+        } else if is_discarded && !prior.may_be_discarded {
+            policy.on_unroutable = own.on_unroutable;
+            policy.unroutable_basis = own.unroutable_basis;
         }
         policy
+    }
+
+    /// Returns whether a message from a path must reach a subscriber, whatever the current writers say.
+    #[must_use]
+    pub fn needs_subscriber(&self, envelope: &Envelope) -> bool {
+        self.is_protected(envelope) && self.unroutable(envelope).keeps_message()
     }
 
     /// Returns what happens to a message that nothing reads.
@@ -278,6 +308,12 @@ impl RouteSettings {
 }
 
 impl Policy {
+    /// Returns the route's explicit `on_unroutable`, if that keeps a message.
+    fn keeping_unroutable(&self) -> Option<Unroutable> {
+        let is_configured = self.unroutable_basis == UnroutableBasis::Configured;
+        (is_configured && self.on_unroutable.keeps_message()).then_some(self.on_unroutable)
+    }
+
     /// Returns what happens to a message from this kind of source that nothing reads.
     #[must_use]
     pub const fn unroutable(&self, kind: SourceKind) -> Unroutable {

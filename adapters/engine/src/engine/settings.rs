@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::guarantee::{DeliveryPlan, Guarantee, Keeps, Policy, UnroutableBasis};
 use super::rate::Rate;
 use crate::message::envelope::Envelope;
+pub use crate::message::policy::{Ordering, Unroutable};
 
 /// The writes of a route whose source can wait for them get an eighth of the size of its buffer.
 const OCCASIONAL_SPOOL_DIVISOR: usize = 8;
@@ -78,6 +79,8 @@ pub struct RouteSettings {
     pub reply_timeout: Option<Duration>,
     /// Which messages keep their order.
     pub ordering: Ordering,
+    /// Whether `ordering` comes from the writers of a path. Stored messages then keep a stricter one.
+    pub inherits_ordering: bool,
     /// How long a one-way message may wait. Time does not count while the destination is
     /// disconnected or accepts no messages. `lifetime` counts all time.
     pub timeout: Option<Duration>,
@@ -138,6 +141,7 @@ impl Default for RouteSettings {
             forwards_replies: false,
             reply_timeout: None,
             ordering: Ordering::None,
+            inherits_ordering: false,
             timeout: None,
             unresponsive_after: Duration::from_secs(2),
             backoff: (Duration::from_millis(50), Duration::from_secs(5)),
@@ -332,36 +336,6 @@ pub enum Overflow {
     DropOldest,
     /// The message is written to the spool, as is any message that is not delivered promptly.
     Spill,
-}
-
-/// Which messages keep their order.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum Ordering {
-    /// Nothing beyond the default: the messages of a key are sent in order, and may be pipelined.
-    #[default]
-    None,
-    /// Where the destination could reorder them, each message waits for the confirmation of the
-    /// previous one of its key. That costs a round trip per message.
-    PerKey,
-    /// Like `per-key`, with one key for all messages.
-    Total,
-}
-
-/// The policy for a message that has no subscriber.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum Unroutable {
-    /// The message stays queued until there is a subscriber.
-    Retry,
-    /// The message is dead-lettered.
-    DeadLetter,
-    /// The message is discarded. It counts as filtered, not as a loss.
-    Drop,
-    /// The message is counted as filtered, which is normal for publish/subscribe. A message that
-    /// was spooled or already sent to a subscriber waits instead.
-    #[serde(skip)]
-    Filter,
 }
 
 /// The destination of rejected messages.

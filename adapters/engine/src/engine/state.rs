@@ -82,7 +82,7 @@ use self::window::SendWindow;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
 use super::guarantee::Guarantee;
-use super::settings::{RouteSettings, SpoolPlan, WhenSlow};
+use super::settings::{Ordering, RouteSettings, SpoolPlan, WhenSlow};
 use super::sink::SendMode;
 use super::store::SpoolContents;
 use super::{ConnectionState, Span, SpanEvent};
@@ -131,6 +131,9 @@ pub(crate) struct RouteCore {
     pub(crate) name: RouteId,
     limits: CoreLimits,
     settings: RouteSettings,
+    /// The configured ordering. That of `settings` is stricter while the route catches up with
+    /// messages from former writers of its path.
+    planned_ordering: Ordering,
     /// The number of the active configuration, which also identifies its sink. 0 before the first
     /// activation.
     epoch: u64,
@@ -446,6 +449,7 @@ impl RouteCore {
             name,
             limits,
             settings: RouteSettings::default(),
+            planned_ordering: Ordering::None,
             epoch: 0,
             sink: SinkState::default(),
             phase: Phase::Closed,
@@ -503,6 +507,10 @@ impl RouteCore {
         }
         // The destination may be another one, which has no values yet.
         self.reset_reports(now);
+        self.planned_ordering = settings.ordering;
+        if settings.inherits_ordering && self.settings.inherits_ordering {
+            settings.ordering = settings.ordering.max(self.settings.ordering);
+        }
         let old = std::mem::replace(&mut self.settings, settings);
         let new = &self.settings;
         if old.ordering != new.ordering || old.has_keys_per_peer != new.has_keys_per_peer {
@@ -630,6 +638,10 @@ impl RouteCore {
         if self.phase == Phase::Draining || self.controls.is_retiring {
             self.release_reports(None, now);
         }
+        // Keys change with the ordering, so with messages left, a new one could pass one of its topic.
+        if self.entries.is_empty() && self.backlog.messages() == 0 {
+            self.settings.ordering = self.planned_ordering;
+        }
         if self.sources.has_backlog() {
             self.admit_backlogs(now);
         }
@@ -741,6 +753,15 @@ impl RouteCore {
         self.sources.poll_notified()
     }
 
+    /// Raises the route's ordering to the one that a message was stored under.
+    fn adopt_ordering(&mut self, envelope: &Envelope) {
+        let ordering = self.settings.ordering_for(envelope);
+        if ordering > self.settings.ordering {
+            self.settings.ordering = ordering;
+            self.spool.forget_keys();
+        }
+    }
+
     /// Adds an entry that is in no queue yet.
     fn insert(
         &mut self,
@@ -752,6 +773,7 @@ impl RouteCore {
         if self.entries.is_empty() && self.backlog.messages() == 0 {
             self.activity.record_movement(now);
         }
+        self.adopt_ordering(&message.envelope);
         let guarantee = message.guarantee(&self.settings);
         let source = source.zip(message.tag);
         if let Some((id, _)) = source {

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_engine::engine::{Overflow, RouteSettings};
+use weida_engine::engine::{Overflow, RouteSettings, Unroutable};
 use weida_engine::metrics::BROKER_DISCONNECTS;
 use weida_engine::{
-    AckOn, DeliveryClass, DropCause, Envelope, MemoryRouteTable, Outcome, Pattern, Route, RouteId,
-    Template, Topic, WEIDA,
+    AckOn, DeliveryClass, DropCause, Envelope, MemoryRouteTable, Outcome, Pattern, PriorGuarantee,
+    Route, RouteId, Template, Topic, WEIDA,
 };
 use weida_nats::NATS;
 use weida_nats::metrics::{LAME_DUCK, NO_REPLY_SUBJECT, SERVER_ERRORS, SLOW_CONSUMER};
@@ -388,4 +388,33 @@ async fn denied_publish_does_not_fail_other_messages() {
         [Outcome::Receipt, denied, Outcome::Receipt]
     );
     fixture.stop().await;
+}
+
+#[tokio::test]
+async fn message_of_a_former_writer_waits_for_a_subscriber() {
+    let server = ScriptedServer::bind().await;
+    let mut sink = TestEndpoint::new(route("out", Pattern::Pull), Table::new(""));
+    let settings = &mut sink.spec.settings;
+    settings.own_policy = Some(settings.policy());
+    let route_table = MemoryRouteTable::new();
+    route_table.add_route("out", settings.clone());
+    let mut source = route_table.context().source(&"out".into()).unwrap();
+    let mut stored = envelope("stored");
+    stored.prior_guarantee = Some(PriorGuarantee {
+        resends: true,
+        on_unroutable: Some(Unroutable::Retry),
+        ..PriorGuarantee::default()
+    });
+    source.push(None, envelope("live"));
+    source.push(None, stored);
+    source.acks(&mut Vec::new()).await;
+    let _fixture = start(&server, &route_table, Vec::new(), vec![sink]);
+    let mut peer = server.accept(INFO).await;
+    let live = peer.wait_for_publish().await;
+    assert!(live.subject.as_str() == "live" && live.reply.is_none());
+    for _ in 0..2 {
+        let publish = peer.wait_for_publish().await;
+        assert_eq!(publish.subject.as_str(), "stored");
+        peer.reply_no_responders(&publish).await;
+    }
 }

@@ -102,6 +102,18 @@ to = { weida = "/prices", pattern = "subscriptions" }
 name = "orders"
 from = { listener = "mqtt", topic = "orders" }
 to = { listener = "amqp", address = "orders" }
+
+[[route]]
+name = "writer"
+from = { listener = "mqtt", topic = "alarms" }
+to = { weida = "/alarms" }
+on_unroutable = "retry"
+ordering = "total"
+
+[[route]]
+name = "reader"
+from = { weida = "/alarms" }
+to = { broker = "cloud" }
 "##;
 
 /// Stores one of each kind of state in `folder`.
@@ -128,11 +140,15 @@ async fn fill(folder: &Path) {
         ("jobs", "print"),
         ("prices", "9.90"),
         ("orders", "tea"),
+        ("alarms", "fire"),
     ] {
         sender.send(&publish(topic, 1, payload.as_bytes())).await;
         sender.expect_bytes(&puback(1)).await;
     }
     assert_eq!(link.receive_without_settling().await, b"tea");
+    gateway
+        .wait_for_page("/api/v1/routes/writer", r#""delivered":1"#, TIMEOUT)
+        .await;
     gateway.stdout_of("bans add client-id:thief");
     gateway.stop().await;
 }
@@ -142,6 +158,8 @@ async fn expect_contents(folder: &Path) {
     let cloud = Gateway::run(&base_config("")).await;
     let mut readings = Client::connect(cloud.mqtt_port, "").await;
     readings.subscribe("readings").await;
+    let mut alarms = Client::connect(cloud.mqtt_port, "").await;
+    alarms.subscribe("alarms").await;
     let builder = Gateway::builder_in(folder);
     builder.stdout_of("store verify");
     builder.edit(ABSENT_BROKER, &cloud.mqtt_address().to_string());
@@ -152,6 +170,7 @@ async fn expect_contents(folder: &Path) {
     assert!(gateway.stdout_of("bans").contains("client-id:thief"));
     assert_eq!(readings.acknowledge_next("readings").await, "21");
     assert_eq!(readings.acknowledge_next("readings").await, "22");
+    assert_eq!(alarms.acknowledge_next("alarms").await, "fire");
 
     let (mut device, has_session) = Client::resume(gateway.mqtt_port, "device").await.unwrap();
     assert!(has_session);

@@ -66,6 +66,17 @@ impl RouteDraft {
         makes_calls && self.source.origin.flow.tick_period().is_some()
     }
 
+    fn lifetime(&self) -> Lifetime {
+        match (self.options.timeout, self.sink.forgets_unless) {
+            (Some(timeout), _) => Lifetime::Timeout(timeout.get()),
+            (None, Some(retained)) if self.options.retain == RetainPolicy::AsPublished => {
+                Lifetime::ShortUnless(retained)
+            }
+            (None, Some(_)) => Lifetime::ShortUnless(&[]),
+            (None, None) => Lifetime::Unlimited,
+        }
+    }
+
     fn request_settings(&self, route: &Route) -> Option<RequestSettings> {
         if !route.is_request {
             return None;
@@ -117,14 +128,7 @@ impl RouteDraft {
             spool: one_way.spool_plan(route.ack_on, store_is_durable),
             accepts_losses: options.delivery == Some(DeliveryClass::AtMostOnce),
             refuses_in_order: self.sink.order != SinkOrder::Pipelined,
-            lifetime: match (options.timeout, self.sink.forgets_unless) {
-                (Some(timeout), _) => Lifetime::Timeout(timeout.get()),
-                (None, Some(retained)) if route.retain == RetainPolicy::AsPublished => {
-                    Lifetime::ShortUnless(retained)
-                }
-                (None, Some(_)) => Lifetime::ShortUnless(&[]),
-                (None, None) => Lifetime::Unlimited,
-            },
+            lifetime: self.lifetime(),
             fixed_destination: match self.sink.spread {
                 Spread::ByTopic => route.topic.is_static(),
                 Spread::Fixed => true,
@@ -135,6 +139,7 @@ impl RouteDraft {
             forwards_replies: options.reply.to.is_some(),
             reply_timeout: self.sends_requests.then(|| self.attempt_timeout()),
             ordering: options.ordering,
+            inherits_ordering: self.is_reader() && !self.section.has("ordering"),
             timeout: one_way.timeout(),
             unresponsive_after: self.attempt_timeout(),
             backoff: (retry.backoff_min.get(), retry.backoff_max.get()),

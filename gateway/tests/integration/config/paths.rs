@@ -106,7 +106,7 @@ fn writers_cannot_lower_the_guarantee_of_a_stored_message() {
     let mut stored = Envelope::new(Topic::default(), "x".into(), Instant::now());
     stored.prior_guarantee = Some(PriorGuarantee {
         resends: true,
-        may_be_discarded: false,
+        ..PriorGuarantee::default()
     });
     for (source, keys) in [
         ("every = '1s'", ""),
@@ -136,6 +136,36 @@ fn writers_cannot_lower_the_guarantee_of_a_stored_message() {
         Guarantee::AtMostOnce,
         "its own key can"
     );
+}
+
+#[test]
+fn stored_message_keeps_the_policy_of_its_writer_until_a_key_replaces_it() {
+    let settings = |routes: &[(&str, &str)], keys: &str| {
+        let (config, _) = load_with(&(with_routes(routes) + keys), &[]).expect("at most warnings");
+        config.routes[1].settings.clone()
+    };
+    let reader = |writer_keys: &str| {
+        let text = with_routes(&[(READ, TO_B), (A, WRITE)]) + writer_keys;
+        assert_valid(load_with(&text, &[])).routes[0]
+            .settings
+            .clone()
+    };
+    for (name, policy) in [
+        ("retry", Unroutable::Retry),
+        ("dead-letter", Unroutable::DeadLetter),
+    ] {
+        let key = format!("on_unroutable = '{name}'");
+        let mut stored = Envelope::new(Topic::default(), "x".into(), Instant::now());
+        let writer = settings(&[(READ, TO_B), (A, WRITE)], &key);
+        stored.prior_guarantee = reader(&key).honour(writer.guarantee_for_readers(&stored));
+        for keys in ["", "on_unroutable = 'drop'", "delivery = 'at-most-once'"] {
+            assert_eq!(reader(keys).unroutable(&stored), policy, "{keys}");
+        }
+        let other = reader("on_unroutable = 'dead-letter'");
+        assert_eq!(other.unroutable(&stored), Unroutable::DeadLetter);
+        let own = settings(&[(A, WRITE), (READ, TO_B)], "on_unroutable = 'drop'");
+        assert_eq!(own.unroutable(&stored), Unroutable::Drop);
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::net::TcpStream;
 
 use serde_json::json;
+use weida_testkit::gateway::base_config;
 use weida_testkit::raw_mqtt::{Client, puback, publish};
 use weida_testkit::{Gateway, Signal, TIMEOUT, eventually_some, free_port};
 
@@ -159,6 +160,42 @@ async fn renamed_reader_keeps_what_its_writer_was_holding_for_it() {
     gateway
         .wait_for_page("/api/v1/status", "spool_orphaned", TIMEOUT)
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_waits_for_a_subscriber_after_its_writer_has_stopped_asking_for_that() {
+    let broker = Gateway::run(&base_config("")).await;
+    let retry = "on_unroutable = 'retry'\n";
+    let routes = format!(
+        "{retry}{}[[route]]\nname = 'far'\nfrom.weida = '/plant'\nto.broker = 'far'
+         [[broker]]\nname = 'far'\nurl = 'mqtt://{}'",
+        reader("near", "pattern = 'subscribe'"),
+        broker.mqtt_address()
+    );
+    let mut gateway = Gateway::run(&config("publish", &routes)).await;
+    send(&gateway, 0..3).await;
+    wait_for_field(&gateway, "routes/in", "delivered", json!(3)).await;
+    gateway.stop().await;
+    gateway.edit(retry, "");
+    gateway.restart().await;
+    for (name, host, topic) in [
+        ("near", &gateway, "near/plant/7/temp"),
+        ("far", &broker, TOPIC),
+    ] {
+        let has_tried = || async {
+            let route = gateway.get(&format!("routes/{name}")).await;
+            route["reason"]
+                .as_str()?
+                .to_lowercase()
+                .contains("subscriber")
+                .then_some(())
+        };
+        assert!(
+            eventually_some(has_tried, TIMEOUT).await.is_some(),
+            "{name}"
+        );
+        expect(&mut subscriber(host, topic).await, topic, 0..3).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -197,6 +197,7 @@ impl RouteCore {
                         lost += 1;
                         continue;
                     };
+                    self.adopt_ordering(&envelope);
                     let key = key_of(&envelope, &self.settings);
                     let is_removed = page.expendable.binary_search(&seq).is_ok();
                     let is_kept = self.settings.guarantee(&envelope).is_kept();

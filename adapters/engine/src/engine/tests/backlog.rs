@@ -245,3 +245,31 @@ async fn delivery_that_a_sink_holds_beyond_the_timeout_is_dead_lettered() {
     route.acks().await;
     assert_eq!(route.dead_letters(), [(1, DropCause::Expired)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn reader_keeps_the_ordering_of_former_writers_until_it_has_caught_up() {
+    let reader = |settings: &mut RouteSettings| {
+        settings.own_policy = Some(settings.policy());
+        settings.inherits_ordering = true;
+    };
+    let store = Arc::<MemoryRouteStore>::default();
+    for (seq, topic) in [(0, "a"), (1, "b")] {
+        let mut stored = message(topic, seq);
+        stored.prior_guarantee = Some(crate::PriorGuarantee {
+            resends: true,
+            ordering: Ordering::Total,
+            ..Default::default()
+        });
+        let rows = vec![(seq.into(), Arc::new(stored))];
+        store.append(rows).await.unwrap();
+    }
+    let mut route = Route::with_store(store, reader);
+    route.sink.set_preserves_order(false);
+    route.send("b", [2]);
+    for number in 0..3 {
+        assert_eq!(route.complete_next(Outcome::Accepted).await, [number]);
+    }
+    assert!(route.take().await.is_empty());
+    route.send("a", [3, 4]);
+    assert_eq!(route.complete_next(Outcome::Accepted).await, [3, 4]);
+}

@@ -1,5 +1,9 @@
 //! What a source states about a message. [`guarantee`](crate::engine::guarantee) derives the rest.
 
+use serde::{Deserialize, Serialize};
+
+use crate::message::policy::{Ordering, Unroutable};
+
 /// What the source of a message does until the route has released it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SourceMode {
@@ -52,10 +56,15 @@ pub enum SourceKind {
 ///
 /// The plan of that route follows the path's writers, which may change while the message is stored.
 /// Only the route's [own keys](crate::engine::RouteSettings::own_policy) lower this guarantee.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Stores write the fields in this order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PriorGuarantee {
     /// Whether the message is sent again if in doubt. Otherwise it is kept until it is sent.
     pub resends: bool,
     /// Whether a key of its writer says to discard it if it has no subscriber, or is rejected.
     pub may_be_discarded: bool,
+    /// The `on_unroutable` of its writer, if that keeps a message without a subscriber.
+    pub on_unroutable: Option<Unroutable>,
+    /// The `ordering` that the route had from its writers.
+    pub ordering: Ordering,
 }

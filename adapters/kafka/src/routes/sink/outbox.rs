@@ -188,7 +188,10 @@ impl Outbox {
         let count = topic.partitions.len();
         let envelope = &delivery.envelope;
         let by_key = || java_partition(&ordering_key(envelope), count);
+        let prior = envelope.prior_guarantee.unwrap_or_default();
         let index = match self.partitioning {
+            // The route's path had a writer with this ordering when the message was stored.
+            _ if prior.ordering == weida_engine::engine::Ordering::Total => 0,
             Partitioning::Single => 0,
             Partitioning::ByKey => by_key(),
             Partitioning::AsSource => source_partition(envelope, count).unwrap_or_else(by_key),

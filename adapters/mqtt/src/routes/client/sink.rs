@@ -494,8 +494,10 @@ impl BrokerSinks {
         let route = &config.route;
         // Without a subscriber, a request gets no reply. A retained message is delivered once the
         // broker has stored it.
+        let prior = delivery.envelope.prior_guarantee.unwrap_or_default();
+        let checks_subscribers = config.needs_subscriber || prior.on_unroutable.is_some();
         let needs_subscriber = request.is_some()
-            || (config.needs_subscriber && !publish.retain && !delivery.envelope.is_one_way);
+            || (checks_subscribers && !publish.retain && !delivery.envelope.is_one_way);
         let is_reliable = route.may_resend(&delivery.envelope)
             || (route.is_at_least_once(true) && !route.expects_reply(&delivery.envelope));
         PendingDelivery {

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
-use weida_engine::{AckOn, ConnectionState, DropCause, Outcome, SinkHandle};
+use weida_engine::engine::RouteSettings;
+use weida_engine::{AckOn, ConnectionState, Delivery, DropCause, Outcome, SinkHandle};
 use weida_net::Disconnect;
 
 use super::SinkSettings;
@@ -40,10 +41,20 @@ pub(crate) struct Publisher {
     stream: Option<StreamOptions>,
     /// Whether a core publish waits for its `PONG`.
     needs_receipt: bool,
-    /// The inbox prefix, if a core publish must have a subscriber to count as delivered.
-    inbox_prefix: Option<Subject>,
-    /// The inbox at which the server reports that a core publish had no subscriber.
-    inbox: Option<Subject>,
+    /// Whether every core publish must have a subscriber to count as delivered.
+    needs_subscriber: bool,
+    /// Decides that for each message from a path.
+    settings: RouteSettings,
+    inbox_prefix: Subject,
+    inbox: Inbox,
+}
+
+/// The inbox at which the server reports that a core publish had no subscriber.
+enum Inbox {
+    /// No message has needed it on this connection.
+    Unused,
+    Open(Subject),
+    Denied,
 }
 
 impl Publisher {
@@ -51,12 +62,41 @@ impl Publisher {
         Self {
             outbox: Outbox::new(broker, config, sink),
             stream: StreamOptions::new(broker, config),
-            needs_receipt: config.route.ack_on != AckOn::Sent || config.needs_subscriber,
-            inbox_prefix: config
-                .needs_subscriber
-                .then(|| broker.nats.inbox_prefix.clone()),
-            inbox: None,
+            needs_receipt: config.route.ack_on != AckOn::Sent,
+            needs_subscriber: config.needs_subscriber,
+            settings: config.engine.clone(),
+            inbox_prefix: broker.nats.inbox_prefix.clone(),
+            inbox: Inbox::Unused,
         }
+    }
+
+    fn needs_subscriber(&self, delivery: &Delivery) -> bool {
+        self.needs_subscriber || self.settings.needs_subscriber(&delivery.envelope)
+    }
+
+    /// Returns whether the next core publish has to wait for [`open_inbox`](Self::open_inbox).
+    fn awaits_inbox(&self) -> bool {
+        let next = self.outbox.unsent.front();
+        matches!(self.inbox, Inbox::Unused) && next.is_some_and(|next| self.needs_subscriber(next))
+    }
+
+    /// Subscribes to the inbox. This discards the server's other replies, so nothing may be in flight.
+    async fn open_inbox(
+        &mut self,
+        connection: &mut Connection,
+        context: &ConnectionContext,
+    ) -> Result<(), Disconnect> {
+        self.inbox = match inbox::subscribe(&self.inbox_prefix, connection, context).await {
+            Err(disconnect) if disconnect.needs_operator => {
+                warn!(
+                    reason = disconnect.reason,
+                    "cannot detect whether messages have a subscriber"
+                );
+                Inbox::Denied
+            }
+            subscribed => Inbox::Open(subscribed?),
+        };
+        Ok(())
     }
 
     async fn run(
@@ -68,17 +108,9 @@ impl Publisher {
             Some(options) => Some(StreamSession::open(options, connection, context).await?),
             None => None,
         };
-        if let (None, Some(prefix)) = (&stream, &self.inbox_prefix) {
-            self.inbox = match inbox::subscribe(prefix, connection, context).await {
-                Err(disconnect) if disconnect.needs_operator => {
-                    warn!(
-                        reason = disconnect.reason,
-                        "cannot detect whether messages have a subscriber"
-                    );
-                    None
-                }
-                subscribed => Some(subscribed?),
-            };
+        self.inbox = Inbox::Unused;
+        if stream.is_none() && self.needs_subscriber {
+            self.open_inbox(connection, context).await?;
         }
         self.set_state(ConnectionState::Connected);
         if stream.as_ref().is_some_and(StreamSession::is_bucket) {
@@ -109,6 +141,10 @@ impl Publisher {
             match &mut stream {
                 Some(stream) => stream.send(&mut self.outbox, connection, &context.metrics),
                 None => self.send_core(connection),
+            }
+            if stream.is_none() && self.outbox.in_flight.is_empty() && self.awaits_inbox() {
+                self.open_inbox(connection, context).await?;
+                continue;
             }
             self.outbox.report(&context.metrics);
             let buffered = self.outbox.len();
@@ -194,20 +230,28 @@ impl Publisher {
 
     /// Writes unsent messages to core subjects while the write buffer has space.
     fn send_core(&mut self, connection: &mut Connection) {
-        let outbox = &mut self.outbox;
         let ping = connection.next_ping();
-        let unconfirmed = outbox.in_flight.len();
+        let unconfirmed = self.outbox.in_flight.len();
         while connection.is_writable()
-            && let Some(delivery) = outbox.unsent.pop_front()
+            && !self.awaits_inbox()
+            && let Some(delivery) = self.outbox.unsent.pop_front()
         {
+            let needs_subscriber = self.needs_subscriber(&delivery);
+            let inbox = match &self.inbox {
+                Inbox::Open(inbox) if needs_subscriber => Some(inbox),
+                Inbox::Open(_) | Inbox::Unused | Inbox::Denied => None,
+            };
+            let outbox = &mut self.outbox;
             let token = (ping << POSITION_BITS) | outbox.in_flight.len() as u64;
-            match outbox.write(connection, &delivery, self.inbox.as_ref(), token) {
-                Some(message) if self.needs_receipt => outbox.in_flight.push_back(message),
+            match outbox.write(connection, &delivery, inbox, token) {
+                Some(message) if self.needs_receipt || needs_subscriber => {
+                    outbox.in_flight.push_back(message)
+                }
                 Some(message) => outbox.delivered.push(message.id),
                 None => {}
             }
         }
-        if outbox.in_flight.len() > unconfirmed {
+        if self.outbox.in_flight.len() > unconfirmed {
             connection.ping();
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::ErrorCode;
 use serde_json::Value;
 use tokio::time::Instant;
+use weida_engine::engine::Ordering;
 use weida_engine::{DropCause, Outcome, Reason, Refusal};
 use weida_net::Disconnect;
 
@@ -97,9 +98,9 @@ pub(super) struct StreamSession {
     timeout: Duration,
     next_token: u64,
     window: PublishWindow,
-    /// Whether each ordering key has one message in flight. An ordered route needs this for a
-    /// replicated stream, whose leader can drop a message just before its successor stores the next.
-    is_one_per_key: bool,
+    /// Whether the stream may have replicas. An ordered route then has one message of each key in
+    /// flight, because the leader can drop a message just before its successor stores the next.
+    may_be_replicated: bool,
     /// The times of the first and the last publish that went unanswered since the last response.
     silence: Option<(Instant, Instant)>,
     /// Whether the server has reported that the stream does not exist.
@@ -131,7 +132,7 @@ impl StreamSession {
             timeout: connection.response_timeout,
             next_token: INFO_TOKEN + 1,
             window: PublishWindow::new(connection.response_timeout, Instant::now()),
-            is_one_per_key: options.is_ordered,
+            may_be_replicated: true,
             silence: None,
             is_missing: false,
             is_api_unavailable: false,
@@ -202,8 +203,7 @@ impl StreamSession {
         // The ordering keys that wait for a lookup.
         let mut waiting_keys = HashSet::new();
         let oldest = outbox.in_flight.front();
-        let may_pipeline = !self.is_one_per_key
-            && !oldest.is_some_and(|message| self.window.may_have_lost(message.token));
+        let may_pipeline = !oldest.is_some_and(|message| self.window.may_have_lost(message.token));
         let mut next = 0;
         while connection.is_writable()
             && let Some(key) = outbox.unsent.get(next).map(|delivery| delivery.key)
@@ -219,7 +219,10 @@ impl StreamSession {
                 continue;
             }
             let delivery = &outbox.unsent[next];
+            let prior = delivery.envelope.prior_guarantee.unwrap_or_default();
+            let is_ordered = self.options.is_ordered || prior.ordering != Ordering::None;
             if !may_pipeline
+                || (is_ordered && self.may_be_replicated)
                 || busy_keys.is_some()
                 || !self.window.try_pipeline(stored_size(delivery))
             {
@@ -363,8 +366,7 @@ impl StreamSession {
             .is_err_and(|error| error.is(ErrorCode::STREAM_NOT_FOUND));
         let info = info.ok();
         if let Some(info) = &info {
-            let is_replicated = info["config"]["num_replicas"].as_u64() > Some(1);
-            self.is_one_per_key = self.options.is_ordered && is_replicated;
+            self.may_be_replicated = info["config"]["num_replicas"].as_u64() > Some(1);
         }
         self.subjects = info.as_ref().and_then(|info| {
             serde_json::from_value(info.pointer("/config/subjects")?.clone()).ok()

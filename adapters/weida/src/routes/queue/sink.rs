@@ -252,7 +252,7 @@ impl QueueSink {
     ) {
         // Keys with a refused message, which later messages must not overtake.
         let mut blocked: Vec<(u64, OfferError)> = Vec::new();
-        let retries_unroutable = self.route.spec().settings.on_unroutable == Unroutable::Retry;
+        let settings = &self.route.spec().settings;
         for delivery in batch {
             if self.is_redundant(&delivery.envelope) {
                 self.sink.complete([(delivery.id, Outcome::Filtered)]);
@@ -282,6 +282,8 @@ impl QueueSink {
                 self.refuse(queue.path(), delivery.id, error);
                 // A message that was spooled waits for a subscription whatever the route says.
                 lease.record_refusal(&self.route, &self.sink, delivery.key);
+                let retries_unroutable =
+                    settings.unroutable(&delivery.envelope) == Unroutable::Retry;
                 if error != OfferError::SubscriptionGone
                     && (error != OfferError::NoSubscription || retries_unroutable)
                 {
