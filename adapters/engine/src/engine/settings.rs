@@ -77,6 +77,8 @@ pub struct RouteSettings {
     /// How long the route waits for each of those replies, unless the sink bounds that itself. The
     /// number of open calls then follows a [`CallLimit`](super::CallLimit).
     pub reply_timeout: Option<Duration>,
+    /// Whether each key has one call open at a time, so that its replies keep their order.
+    pub orders_replies: bool,
     /// Which messages keep their order.
     pub ordering: Ordering,
     /// Whether `ordering` comes from the writers of a path. Stored messages then keep a stricter one.
@@ -140,6 +142,7 @@ impl Default for RouteSettings {
             tick_period: None,
             forwards_replies: false,
             reply_timeout: None,
+            orders_replies: false,
             ordering: Ordering::None,
             inherits_ordering: false,
             timeout: None,

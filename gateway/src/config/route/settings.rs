@@ -5,8 +5,8 @@ use std::time::Duration;
 use weida_engine::adapter::{DeadLetterOverflow, Replies, SinkOrder, Spread};
 use weida_engine::config::{Count, Size};
 use weida_engine::engine::{
-    DeadLetterTarget, DedupSettings, Lifetime, Policy, Rate, ReportSettings, RequestSettings,
-    RouteSettings,
+    DeadLetterTarget, DedupSettings, Lifetime, Ordering, Policy, Rate, ReportSettings,
+    RequestSettings, RouteSettings,
 };
 use weida_engine::{DeliveryClass, DeliveryPlan, RetainPolicy, Route};
 
@@ -64,6 +64,10 @@ impl RouteDraft {
     fn polls(&self) -> bool {
         let makes_calls = self.sends_requests || self.sink.replies == Replies::ToMessages;
         makes_calls && self.source.origin.flow.tick_period().is_some()
+    }
+
+    fn is_ordered(&self) -> bool {
+        self.sink.order != SinkOrder::Unordered || self.options.ordering != Ordering::None
     }
 
     fn lifetime(&self) -> Lifetime {
@@ -138,6 +142,7 @@ impl RouteDraft {
             tick_period: self.source.origin.flow.tick_period(),
             forwards_replies: options.reply.to.is_some(),
             reply_timeout: self.sends_requests.then(|| self.attempt_timeout()),
+            orders_replies: options.reply.to.is_some() && self.is_ordered(),
             ordering: options.ordering,
             inherits_ordering: self.is_reader() && !self.section.has("ordering"),
             timeout: one_way.timeout(),

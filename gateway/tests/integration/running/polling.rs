@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread;
 
 use parking_lot::Mutex;
+use tokio::time::timeout;
 use weida_testkit::gateway::base_config;
 use weida_testkit::raw_mqtt::{Client, encode_string, packet, publish};
 use weida_testkit::{Gateway, TIMEOUT, eventually_some};
@@ -243,6 +244,34 @@ fn token_in_the_path_of_the_url_is_shown_nowhere() {
     shown.extend(["status", "check"].map(|command| gateway.started().stdout_of(command)));
     for text in shown {
         assert!(!text.contains("hunter2"), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unordered_calls_of_one_topic_run_side_by_side() {
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let routes = format!(
+        "[[broker]]\nname = 'web'\nurl = 'http://{}'\nhttp.request_timeout = '1h'
+        [[route]]\nname = 'calls'\nfrom = {{ listener = 'mqtt', topic = 'in' }}
+        to = {{ broker = 'web', ordered = false }}\nreply.to = {{ listener = 'mqtt', topic = 'out' }}",
+        silent.local_addr().unwrap()
+    );
+    let gateway = Gateway::run(&base_config(&routes)).await;
+    let mut device = Client::connect(gateway.mqtt_port, "device").await;
+    for id in 1..=3 {
+        device.send(&publish("in", id, b"x")).await;
+    }
+    let mut calls = Vec::new();
+    while calls.len() < 3 {
+        let (stream, _) = timeout(TIMEOUT, silent.accept()).await.unwrap().unwrap();
+        // The first connection only tests whether the server is there.
+        if timeout(TIMEOUT, stream.peek(&mut [0]))
+            .await
+            .unwrap()
+            .is_ok_and(|bytes| bytes > 0)
+        {
+            calls.push(stream);
+        }
     }
 }
 

@@ -260,7 +260,7 @@ impl RouteCore {
     pub(super) fn is_one_in_flight_per_key(&self) -> bool {
         let stops = self.settings.dead_letter == crate::engine::DeadLetterTarget::Stop;
         self.sink.is_one_per_key
-            || self.settings.forwards_replies
+            || self.settings.orders_replies
             || self.settings.ordering != Ordering::None && (!self.sink.preserves_order || stops)
     }
 
