@@ -23,7 +23,7 @@ use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_ver
 use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE, SEND_JSON, SEND_UNCOMPRESSED};
 use weida_engine::{
     DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
-    ReservedNames, RetainPolicy, Route, RouteId, SourceMode, Template,
+    ReservedNames, RetainPolicy, Route, RouteId, Template,
 };
 use weida_expr::{Changes, EvalProblem, Parts, Pipeline, Step, Verdict};
 
@@ -292,7 +292,7 @@ impl RouteRules {
         if (self.changes_messages || self.has_forbidden_reply_address(envelope)) && !is_final {
             let changes = changes.unwrap_or_default();
             // Such a message never becomes a dead letter.
-            if envelope.source_mode == SourceMode::Unacknowledged && !self.transforms_replies {
+            if envelope.is_best_effort() && !self.transforms_replies {
                 envelope.original = Original::Unavailable;
                 self.apply_changes(changes, envelope)?;
             } else {
@@ -338,7 +338,7 @@ impl RouteRules {
     fn sample(&self, envelope: &Envelope, value: Option<&[u8]>) -> Sample {
         let topic = self.digest_names(envelope, &self.query_values);
         // A message that may be lost does not stand in for one that may not.
-        let class = [u8::from(envelope.source_mode == SourceMode::Unacknowledged)];
+        let class = [u8::from(envelope.is_best_effort())];
         Sample {
             topic,
             subject: self.digest_subject(envelope).unwrap_or(topic),

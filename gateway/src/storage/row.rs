@@ -135,10 +135,10 @@ impl SourceRow {
             SourceKind::Queue => (Self::Queue, KindRow::Queue),
             SourceKind::Log => (Self::Log, KindRow::Log),
         };
-        match (envelope.source_mode, envelope.prior_guarantee) {
-            (SourceMode::Unacknowledged, _) => Self::Unacknowledged,
-            (_, Some(prior)) => Self::ThroughPath(kind, prior),
-            (_, None) => plain,
+        match envelope.prior_guarantee {
+            _ if envelope.is_best_effort() => Self::Unacknowledged,
+            Some(prior) => Self::ThroughPath(kind, prior),
+            None => plain,
         }
     }
 

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use bytes::Bytes;
 use weida_engine::engine::{Rows, SpoolContents, StoreUnavailable};
 use weida_engine::store::Batch;
-use weida_engine::{Envelope, SourceMode, StoreError};
+use weida_engine::{Envelope, StoreError};
 
 use super::keys::Table;
 use super::route_storage::RouteStorage;
@@ -73,10 +73,7 @@ impl Spool {
     ) -> Result<(), StoreUnavailable> {
         let mut batch = Batch::new();
         // No sender waits for such messages.
-        if rows
-            .iter()
-            .all(|(_, envelope)| envelope.source_mode == SourceMode::Adopted)
-        {
+        if rows.iter().all(|(_, envelope)| envelope.is_adopted()) {
             batch = batch.with_deferred_sync();
         }
         for (seq, envelope) in rows {

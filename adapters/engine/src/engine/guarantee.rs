@@ -142,6 +142,39 @@ impl DeliveryPlan {
     }
 }
 
+impl Envelope {
+    /// Returns whether the sender accepts a loss, and no route has adopted the message.
+    #[must_use]
+    pub const fn is_best_effort(&self) -> bool {
+        matches!(self.source_mode, SourceMode::Unacknowledged)
+    }
+
+    /// Returns whether a route keeps the message although no sender waits for that.
+    #[must_use]
+    pub const fn is_adopted(&self) -> bool {
+        matches!(self.source_mode, SourceMode::Adopted)
+    }
+
+    /// Returns whether the message comes again if the route does not acknowledge it.
+    #[must_use]
+    pub const fn is_kept_by_source(&self) -> bool {
+        matches!(self.source_mode, SourceMode::Redelivers)
+    }
+
+    /// Returns the mode of a copy that the writer of a path does not keep for a reader. If the reader's
+    /// plan `promises_more` than the writer's, the copy is exempt from it.
+    #[must_use]
+    pub const fn mode_of_unkept_copy(&self, promises_more: bool) -> SourceMode {
+        match self.source_mode {
+            SourceMode::Redelivers | SourceMode::Waits if !promises_more => SourceMode::Waits,
+            SourceMode::Redelivers | SourceMode::Waits | SourceMode::Unacknowledged => {
+                SourceMode::Unacknowledged
+            }
+            SourceMode::Adopted => SourceMode::Adopted,
+        }
+    }
+}
+
 /// The delivery guarantee of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]

@@ -133,7 +133,7 @@ impl PendingDelivery {
 
     /// Returns whether the message would be lost if the process ended now.
     pub(crate) fn is_only_copy(&self) -> bool {
-        self.is_reliable && !self.delivery.envelope.source_mode.redelivers()
+        self.is_reliable && !self.delivery.envelope.is_kept_by_source()
     }
 
     /// Returns when the route's `timeout` ends.

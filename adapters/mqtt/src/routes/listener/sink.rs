@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::{
     AckOn, BoxFuture, ConnectionState, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome,
-    Reason, Reply, Resent, SinkHandle, SourceMode, Untrusted, remedy,
+    Reason, Reply, Resent, SinkHandle, Untrusted, remedy,
 };
 
 use self::copies::CopySummary;
@@ -483,12 +483,11 @@ impl Egress {
         let mut commit = JournalToken::COMMITTED;
         if retained {
             let envelope = &delivery.envelope;
-            let result =
-                if route.may_resend(envelope) && envelope.source_mode != SourceMode::Adopted {
-                    router.retained().set(&message, now)
-                } else {
-                    router.retained().set_unacknowledged(&message, now)
-                };
+            let result = if route.may_resend(envelope) && !envelope.is_adopted() {
+                router.retained().set(&message, now)
+            } else {
+                router.retained().set_unacknowledged(&message, now)
+            };
             match result {
                 Ok(token) => commit = token,
                 Err(RetainedQuotaExceeded) => {

@@ -215,13 +215,7 @@ impl Feed {
         let mut copy = self.copier.copy(message, topic);
         // Another writer may have given the reader a plan that promises more than this source does.
         let is_weaker = !self.is_lossy() && self.reader.route.settings().plan.best().is_kept();
-        copy.source_mode = match message.source_mode {
-            SourceMode::Redelivers | SourceMode::Waits if !is_weaker => SourceMode::Waits,
-            SourceMode::Redelivers | SourceMode::Waits | SourceMode::Unacknowledged => {
-                SourceMode::Unacknowledged
-            }
-            SourceMode::Adopted => SourceMode::Adopted,
-        };
+        copy.source_mode = message.mode_of_unkept_copy(is_weaker);
         copy.source_kind = kind;
         if self.keeps_all() {
             // The reader is the first route that keeps this message.

@@ -23,7 +23,6 @@ use weida::{
 };
 use weida_engine::{
     AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
-    SourceMode,
 };
 
 use super::BATCH;
@@ -356,8 +355,7 @@ impl EncodedPush {
             let written = transfer.write_chunk(envelope.payload.clone()).await;
             let stop = transfer.stop_reason();
             let finished = written.and_then(|()| transfer.finish());
-            let may_be_poison =
-                cursors.is_some() && envelope.source_mode != SourceMode::Unacknowledged;
+            let may_be_poison = cursors.is_some() && !envelope.is_best_effort();
             finished.map_err(|error| match error {
                 // The peer cannot have received the whole message, but the message may have caused
                 // it to close the connection. Report it as lost, so that it counts toward

@@ -357,7 +357,7 @@ impl<'a> ReceivingLink<'a> {
             if self.stream.is_some() {
                 converted.0.source_kind = SourceKind::Log;
             }
-            is_kept = converted.0.source_mode.redelivers();
+            is_kept = converted.0.is_kept_by_source();
             let reply_to = intake.push(&mut self.source, tag, converted);
             self.requests
                 .extend(reply_to.map(|reply_to| (tag, (reply_to, jms_kind))));
