@@ -31,6 +31,7 @@ use super::{Engine, RouteEnds};
 use crate::BoxFuture;
 use crate::engine::ack::Ack;
 use crate::message::envelope::{Envelope, SourceMode};
+use crate::message::outcome::request_failure::RequestFailure;
 use crate::message::outcome::{DropCause, Outcome};
 use crate::message::reserved::remove_verified_names;
 
@@ -42,8 +43,8 @@ pub(super) struct Request {
     deadline: tokio::time::Instant,
     /// Attempts that may have reached the destination.
     attempts: AtomicU32,
-    /// Whether an attempt was cancelled while the sink had it.
-    interrupted: AtomicBool,
+    /// Whether an attempt has an unknown outcome, or was cancelled while the sink had it.
+    may_have_run: AtomicBool,
     /// Set by the source to cancel the request, unless it has already reached the sink.
     recalled: Arc<AtomicBool>,
 }
@@ -159,6 +160,9 @@ async fn attempt(engine: Engine, request: Arc<Request>) -> Result<Outcome, BoxEr
     }
     let was_sent = outcome != Outcome::Unavailable;
     attempt.request.attempts.fetch_add(was_sent.into(), Relaxed);
+    if outcome == Outcome::Indeterminate {
+        attempt.request.may_have_run.store(true, Relaxed);
+    }
     Ok(outcome)
 }
 
@@ -184,7 +188,7 @@ impl Drop for Attempt {
     fn drop(&mut self) {
         self.engine.update(|shared, now| {
             if !self.finished && shared.core.is_attempt_sent(self.id) {
-                self.request.interrupted.store(true, Relaxed);
+                self.request.may_have_run.store(true, Relaxed);
             }
             shared.core.cancel_attempt(self.id, now);
             shared.remove_source(self.id.0, now);
@@ -240,6 +244,7 @@ impl OpenRequests {
             let at_most_once = envelope.source_mode == SourceMode::Unacknowledged
                 || service.as_ref().is_some_and(|s| !s.1.idempotent);
             let mut attempts = 0;
+            let mut may_have_run = false;
             let outcome = match (verdict, service) {
                 (Some(verdict), _) => verdict.0,
                 (None, None) => Outcome::Unavailable,
@@ -248,13 +253,14 @@ impl OpenRequests {
                         deadline: envelope.received_at + settings.timeout,
                         envelope,
                         attempts: AtomicU32::new(0),
-                        interrupted: AtomicBool::new(false),
+                        may_have_run: AtomicBool::new(false),
                         recalled,
                     });
                     let result = service.oneshot(Arc::clone(&request)).await;
                     attempts = request.attempts.load(Relaxed);
+                    may_have_run = request.may_have_run.load(Relaxed);
                     result.unwrap_or_else(|_timeout| {
-                        if at_most_once && request.interrupted.load(Relaxed) {
+                        if at_most_once && may_have_run {
                             Outcome::Indeterminate
                         } else {
                             Outcome::Dropped(DropCause::Expired)
@@ -270,7 +276,7 @@ impl OpenRequests {
             Some(Ack {
                 tag: open.message.tag?,
                 action: action(&outcome, at_most_once),
-                outcome,
+                outcome: outcome_for_requester(outcome, may_have_run),
             })
         });
         self.calls.get_mut().push(future);
@@ -288,6 +294,22 @@ impl OpenRequests {
         std::mem::take(&mut self.recalled).store(true, Relaxed);
         let calls = std::mem::take(self.calls.get_mut());
         self.calls.get_mut().extend(calls);
+    }
+}
+
+/// Returns the outcome that the requester is told. The failure of the last attempt is definite only
+/// if no earlier attempt may have run.
+fn outcome_for_requester(last: Outcome, may_have_run: bool) -> Outcome {
+    if !may_have_run {
+        return last;
+    }
+    match last {
+        Outcome::Reply(mut reply) if reply.failure.is_some() => {
+            reply.failure = Some(RequestFailure::Indeterminate);
+            Outcome::Reply(reply)
+        }
+        delivered if delivered.reached().is_some() => delivered,
+        _ => Outcome::Indeterminate,
     }
 }
 

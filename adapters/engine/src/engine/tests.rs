@@ -913,6 +913,24 @@ async fn idempotent_request_is_retried_and_counted_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn idempotent_request_that_times_out_is_indeterminate_only_if_it_was_sent() {
+    for is_sent in [false, true] {
+        let mut route = request_route(true);
+        route.send("a", [1]);
+        route.acks().await;
+        if is_sent {
+            route.take().await;
+        }
+        let mut acks = Vec::new();
+        while acks.is_empty() {
+            sleep(SECOND / 10).await;
+            acks = route.acks().await;
+        }
+        assert_eq!(acks[0].2 == Outcome::Indeterminate, is_sent, "{acks:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn responder_cannot_supply_a_verified_name() {
     use futures_util::StreamExt as _;
 

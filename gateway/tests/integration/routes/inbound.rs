@@ -351,6 +351,49 @@ async fn reply_route_without_replies_returns_the_ack_level_and_no_payload() {
     assert!(reply.collect(1).await.unwrap().is_empty());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idempotent_request_fails_definitely_unless_an_attempt_may_have_run() {
+    let route = reply_route("idempotent = true\ntimeout = '1h'\nattempt_timeout = '30m'");
+    let gateway = TestTopology::start(&route.replace("at-most-once", "at-least-once")).await;
+    let mut sink = gateway.sink("down");
+    let peer = Peer::new();
+    let requester = peer.runtime.requester(peer.client_tls(&gateway));
+    with_timeout("connect", requester.connect(&gateway.url("/devices")))
+        .await
+        .unwrap();
+    let offline = || Outcome::Dropped(DropCause::NoSubscriber);
+    for (attempts, is_definite) in [
+        (vec![offline()], true),
+        (vec![Outcome::Unavailable, offline()], true),
+        (vec![Outcome::Indeterminate, offline()], false),
+    ] {
+        let fail = async {
+            for outcome in attempts {
+                sink.next().await.settle(outcome);
+            }
+        };
+        let exchange = async { tokio::join!(requester.request("?"), fail) };
+        let (reply, ()) = with_timeout("the exchange", exchange).await;
+        let error = reply.map(drop).unwrap_err();
+        assert_eq!(error.is_definite_failure(), is_definite, "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_that_times_out_before_it_is_sent_fails_definitely() {
+    let gateway = TestTopology::start(&reply_route("timeout = '100ms'")).await;
+    let peer = Peer::new();
+    let requester = peer.runtime.requester(peer.client_tls(&gateway));
+    with_timeout("connect", requester.connect(&gateway.url("/devices")))
+        .await
+        .unwrap();
+    let reply = with_timeout("the exchange", requester.ask("7.fan", "on")).await;
+    assert!(
+        matches!(reply, Err(weida::Error::UnknownEndpoint)),
+        "{reply:?}"
+    );
+}
+
 /// Each route receives the messages that match its own filter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn routes_with_one_address_share_a_subscriber() {

@@ -14,7 +14,7 @@ use tracing::debug;
 use weida::{ErrorCode, IncomingRequest, Replier, TransferMeta};
 use weida_broker::transfer::{FairQueue, ReadOrder, SenderKey};
 use weida_engine::metrics::RefusedCause;
-use weida_engine::{AckTag, Outcome, Refusal, RequestFailure, SourceHandle};
+use weida_engine::{AckTag, DropCause, Outcome, Refusal, RequestFailure, SourceHandle};
 
 use super::has_capacity;
 use crate::listener::acl::ListenerAcl;
@@ -146,11 +146,7 @@ struct PendingRequests {
 /// Sends the first reply. A plain requester cannot receive more.
 async fn send_reply(route: &WeidaRoute, request: IncomingRequest, outcome: Outcome) {
     let send = async {
-        let requests = route.settings().requests;
-        match reply(
-            outcome,
-            requests.is_some_and(|requests| requests.idempotent),
-        ) {
+        match reply(outcome) {
             Ok((meta, payload)) => {
                 let mut transfer = request.reply(meta).await?;
                 transfer.write_chunk(payload).await?;
@@ -168,9 +164,7 @@ async fn send_reply(route: &WeidaRoute, request: IncomingRequest, outcome: Outco
 
 /// Returns the reply for an outcome. If the destination is one-way, the reply is empty and carries
 /// the acknowledgement level that the message reached.
-///
-/// If the route `may_repeat` a request, the outcome is only that of the last attempt.
-fn reply(outcome: Outcome, may_repeat: bool) -> Result<(TransferMeta, Bytes), ErrorCode> {
+fn reply(outcome: Outcome) -> Result<(TransferMeta, Bytes), ErrorCode> {
     if let Outcome::Reply(reply) = &outcome {
         if reply.failure.is_none() {
             return Ok((
@@ -182,19 +176,28 @@ fn reply(outcome: Outcome, may_repeat: bool) -> Result<(TransferMeta, Bytes), Er
         let meta = TransferMeta::default().with_achieved(inbound::achieved(level));
         return Ok((meta, Bytes::new()));
     }
-    Err(match RequestFailure::of(&outcome) {
-        _ if outcome == Outcome::Refused(Refusal::Unsupported) => ErrorCode::Unsupported,
-        // An earlier attempt may have reached a responder that has gone since.
-        RequestFailure::UnknownEndpoint if may_repeat => ErrorCode::NoReply,
-        RequestFailure::UnknownEndpoint => ErrorCode::UnknownEndpoint,
-        RequestFailure::Rejected | RequestFailure::TooLarge => ErrorCode::Rejected,
-        RequestFailure::NoReply | RequestFailure::Indeterminate => ErrorCode::NoReply,
-    })
+    Err(error_code(&outcome))
+}
+
+/// Returns the code for a failed request. Every code but `NoReply` tells the requester that the
+/// request was not executed.
+fn error_code(outcome: &Outcome) -> ErrorCode {
+    match outcome {
+        Outcome::Refused(Refusal::Unsupported) => ErrorCode::Unsupported,
+        // The request never left the gateway, for example because its broker is down. One that
+        // timed out after it was sent is `Indeterminate`.
+        Outcome::Unavailable | Outcome::Dropped(DropCause::Expired) => ErrorCode::UnknownEndpoint,
+        _ => match RequestFailure::of(outcome) {
+            RequestFailure::UnknownEndpoint => ErrorCode::UnknownEndpoint,
+            RequestFailure::Rejected | RequestFailure::TooLarge => ErrorCode::Rejected,
+            RequestFailure::NoReply | RequestFailure::Indeterminate => ErrorCode::NoReply,
+        },
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use weida_engine::{DropCause, Reply};
+    use weida_engine::Reply;
 
     use super::*;
 
@@ -223,11 +226,13 @@ mod tests {
                 })),
                 ErrorCode::Rejected,
             ),
-            (Outcome::Unavailable, ErrorCode::NoReply),
+            (Outcome::Unavailable, ErrorCode::UnknownEndpoint),
+            (
+                Outcome::Dropped(DropCause::Expired),
+                ErrorCode::UnknownEndpoint,
+            ),
         ] {
-            assert_eq!(reply(outcome, false).err(), Some(code));
+            assert_eq!(reply(outcome).err(), Some(code));
         }
-        let repeated = reply(Outcome::Dropped(DropCause::NoSubscriber), true);
-        assert_eq!(repeated.err(), Some(ErrorCode::NoReply));
     }
 }
