@@ -187,10 +187,14 @@ fn error_code(outcome: &Outcome) -> ErrorCode {
         // The request never left the gateway, for example because its broker is down. One that
         // timed out after it was sent is `Indeterminate`.
         Outcome::Unavailable | Outcome::Dropped(DropCause::Expired) => ErrorCode::UnknownEndpoint,
+        // As with `TooLarge`, the limit may have been exceeded by the reply.
+        Outcome::Dropped(DropCause::HeadersTooLarge) => ErrorCode::NoReply,
         _ => match RequestFailure::of(outcome) {
             RequestFailure::UnknownEndpoint => ErrorCode::UnknownEndpoint,
-            RequestFailure::Rejected | RequestFailure::TooLarge => ErrorCode::Rejected,
-            RequestFailure::NoReply | RequestFailure::Indeterminate => ErrorCode::NoReply,
+            RequestFailure::Rejected => ErrorCode::Rejected,
+            RequestFailure::TooLarge | RequestFailure::NoReply | RequestFailure::Indeterminate => {
+                ErrorCode::NoReply
+            }
         },
     }
 }
@@ -217,6 +221,7 @@ mod tests {
                 ErrorCode::Rejected,
             ),
             (Outcome::Dropped(DropCause::QueueFull), ErrorCode::Rejected),
+            (Outcome::Refused(Refusal::TooLarge), ErrorCode::NoReply),
             (Outcome::Indeterminate, ErrorCode::NoReply),
             (Outcome::Expired, ErrorCode::NoReply),
             (
