@@ -9,6 +9,8 @@ mod components;
 mod events;
 mod fill;
 mod history;
+mod impact;
+mod losses;
 mod membership;
 mod metrics;
 mod readiness;
@@ -46,8 +48,10 @@ use crate::telemetry::traces::Tracer;
 
 #[cfg(feature = "cluster")]
 pub(crate) use self::alarms::alarm;
+pub(crate) use self::alarms::past::{NewFolder, Stop, timestamp};
+pub use self::alarms::past::{Past, PreviousRun, RaisedAlarm, StartInfo};
 pub(crate) use self::alarms::remedy_of;
-pub use self::alarms::{Alarm, AlarmCode, RaisedAlarm, Severity};
+pub use self::alarms::{Alarm, AlarmCode, Severity};
 #[cfg(feature = "cluster")]
 pub(crate) use self::bans::BanRecord;
 pub(crate) use self::bans::{BANS_KEY, merge_ban_rows};
@@ -89,6 +93,7 @@ pub struct GatewayState {
     client_registry: OnceLock<(ClientRegistry, u64)>,
     registry: OnceLock<Weak<RouteRegistry>>,
     monitor: Monitor,
+    past: Past,
     name: Arc<str>,
     /// Empty while the key is unreadable.
     fingerprint: OnceLock<Fingerprint>,
@@ -155,6 +160,7 @@ impl GatewayState {
             client_registry: OnceLock::new(),
             registry: OnceLock::new(),
             monitor: Monitor::default(),
+            past: Past::default(),
         });
         state.register_metrics();
         state
@@ -228,6 +234,12 @@ impl GatewayState {
     #[must_use]
     pub const fn monitor(&self) -> &Monitor {
         &self.monitor
+    }
+
+    /// Returns the past alarms and starts.
+    #[must_use]
+    pub const fn past(&self) -> &Past {
+        &self.past
     }
 
     /// Returns the queue of commands for the event loop.

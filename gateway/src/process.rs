@@ -45,7 +45,7 @@ use self::takeover::Takeover;
 use crate::admin::{ADMIN_BIND_KEY, ADMIN_SOCKET_KEY, AccessControl, AdminServer};
 use crate::config::{COPY_FOLDER, Config, ConfigSource, UnchangedTables};
 pub use crate::monitor::BoundAddress;
-use crate::monitor::GatewayState;
+use crate::monitor::{GatewayState, NewFolder};
 use crate::storage;
 use crate::storage::log::{mark_store, report_missing_store};
 use crate::telemetry::audit::AuditLog;
@@ -239,13 +239,19 @@ pub(crate) async fn run_standalone(
     report_missing_store(&config.gateway.data_dir, &config.store, &host.metrics);
     let store = storage::open(&config.store, &host.metrics).await;
     let store = store.map_err(storage_failure)?;
-    mark_store(&config.gateway.data_dir, &config.store);
+    let is_first_store = mark_store(&config.gateway.data_dir, &config.store);
     let storage = storage::load(&config, store, host.failed.clone()).await;
     let storage = storage.map_err(storage_failure)?;
     let startup = host.start_admin()?;
     let resources = Arc::clone(&startup.resources);
+    let is_folder_new = is_first_store.unwrap_or(resources.is_id_new);
+    let new_folder = is_folder_new.then(|| NewFolder::new(&config, resources.is_id_new));
+    if let Some(folder) = &new_folder {
+        let data_dir = config.gateway.data_dir.display();
+        info!(code = "LIF019", %data_dir, "{}", folder.message());
+    }
     let topology = resources
-        .start_topology(config, storage, resources.gateway_id, sockets)
+        .start_topology(config, storage, resources.gateway_id, sockets, new_folder)
         .await?;
     Box::pin(serve(startup, Some(topology), Takeover::Done, ready)).await
 }

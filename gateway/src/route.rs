@@ -37,9 +37,10 @@ use weida_engine::engine::{
     Call, End, Overflow, Parts, RouteEnds, RouteFilter, RouteStore, Span, Status,
 };
 use weida_engine::message::reserved::QUEUE_HEADER;
-use weida_engine::metrics::RouteState;
+use weida_engine::metrics::{LossCause, LossCounts, RouteState};
 use weida_engine::{
-    ConnectionState, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId, Topic,
+    ConnectionState, DropCause, Engine, Envelope, GatewayId, Outcome, Reason, Refusal, RouteId,
+    Topic,
 };
 use weida_expr::Pipeline;
 
@@ -66,6 +67,8 @@ pub struct RouteShared {
     pub(crate) engine: Engine,
     storage: Option<Arc<RouteStorage>>,
     stats: Arc<RouteStats>,
+    /// The losses that [`take_losses`](Self::take_losses) has returned.
+    taken_losses: parking_lot::Mutex<LossCounts>,
     taps: Arc<RouteTaps>,
     pub(crate) ends: ArcSwapOption<RouteEnds>,
     timer: watch::Sender<Option<Timer>>,
@@ -94,6 +97,7 @@ impl RouteShared {
             engine,
             storage,
             stats: Arc::default(),
+            taken_losses: parking_lot::Mutex::default(),
             taps: Arc::default(),
             ends: ArcSwapOption::empty(),
             timer: watch::Sender::new(None),
@@ -105,6 +109,24 @@ impl RouteShared {
             orphan_lock: Arc::default(),
             released: CancellationToken::new(),
         })
+    }
+
+    /// Returns the messages that the route has lost since it started.
+    pub(crate) fn losses(&self) -> LossCounts {
+        let mut losses = self.engine.counters().lost;
+        losses.add(DropCause::QueueFull, self.stats.lost_copies());
+        if let Some(storage) = &self.storage {
+            let evicted = storage.dead_letters().evicted();
+            losses.add(LossCause::DeadLetterEvicted, evicted);
+        }
+        losses
+    }
+
+    /// Returns the messages that the route has lost since the previous call.
+    pub(crate) fn take_losses(&self) -> LossCounts {
+        let losses = self.losses();
+        let taken = std::mem::replace(&mut *self.taken_losses.lock(), losses);
+        losses.since(&taken)
     }
 
     /// Returns the number of spooled messages and dead letters.

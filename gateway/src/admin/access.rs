@@ -36,6 +36,9 @@ use crate::monitor::GatewayState;
 /// How often the caller of a streamed response is authorized again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The principal of a caller without credentials.
+const ANONYMOUS: &str = "anonymous";
+
 /// The authenticated caller of a request, as recorded in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
@@ -49,9 +52,13 @@ impl Caller {
     fn anonymous(request: &Request) -> Self {
         Self {
             role: Role::View,
-            principal: "anonymous".to_owned(),
+            principal: ANONYMOUS.to_owned(),
             origin: request_origin(request),
         }
+    }
+
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.principal == ANONYMOUS
     }
 
     fn require_role(self, required: Role) -> Result<Self, AccessDenied> {
@@ -327,7 +334,7 @@ impl AccessControl {
                     }
                     .require_role(required);
                 }
-                let anonymous = settings.is_disabled().then(|| "anonymous".to_owned());
+                let anonymous = settings.is_disabled().then(|| ANONYMOUS.to_owned());
                 if anonymous.is_some() && has_domain_host(request) {
                     return Err(AccessDenied::DomainHost);
                 }

@@ -1,5 +1,6 @@
 //! `status`: shows the state of a running gateway.
 
+mod past;
 mod problems;
 mod tables;
 
@@ -17,7 +18,7 @@ use super::file_changes::FileChanges;
 use super::http::{HttpError, HttpResponse};
 use super::screen::{Screen, short_duration, state_style};
 use super::{Exit, GlobalArgs, terminal};
-use crate::monitor::FillLevel;
+use crate::monitor::{FillLevel, approximate_size};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -153,6 +154,7 @@ fn render(screen: Screen, detail: &Value, probed_state: &str, endpoint: String) 
     sections.extend(tables::all(screen, status));
     sections.push(problems::refusals(screen, status));
     sections.push(hints(screen, status));
+    sections.push(past::recent(screen, status));
     let mut facts = facts(status);
     facts.push(("admin", endpoint));
     sections.push(screen.fields(facts));
@@ -192,6 +194,16 @@ fn facts(status: &Value) -> Vec<(&'static str, String)> {
             "sites",
             format!("{online} of {} online", status["site_count"]),
         ));
+    }
+    if let Some(lost @ 1..) = status["lost"].as_u64() {
+        facts.push(("lost", format!("{lost} since the start")));
+    }
+    if let Some(bytes) = status["memory_bytes"].as_u64() {
+        let mut text = format!("{} in use", approximate_size(bytes));
+        if let Some(high) = status["memory_high_bytes"].as_u64() {
+            text += &format!(" of {}", approximate_size(high));
+        }
+        facts.push(("memory", text));
     }
     for usage in as_array(&status["store_usage"]) {
         let Ok(level) = FillLevel::deserialize(usage) else {

@@ -1,13 +1,15 @@
 //! Conditions that need an operator's attention. They are evaluated once a second, and logged when
 //! they are raised and cleared.
 
+mod losses;
+pub(super) mod past;
 mod readers;
 mod routes;
 mod subscriptions;
 mod table;
 mod timers;
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
@@ -22,11 +24,14 @@ use weida_engine::config::Secret;
 use weida_engine::metrics::{RefusedCause, STORE_ERRORS};
 use weida_login::Credentials;
 
+use self::losses::RecentLosses;
+use self::past::{Raise, timestamp};
 use self::routes::SlowestClients;
 pub use self::table::{AlarmCode, Severity};
 pub(super) use self::timers::has_elapsed;
-use self::timers::{Delays, EventCounts, is_recent};
+use self::timers::{Delays, EventCounts, capped, is_recent};
 use super::GatewayState;
+use super::losses::Loss;
 use crate::config::{Config, current_tokens};
 use crate::hints;
 use crate::telemetry::process_metrics::near_file_limit;
@@ -35,8 +40,6 @@ use crate::telemetry::process_metrics::near_file_limit;
 const ALARM_DELAY: Duration = Duration::from_secs(60);
 /// The smallest jump of the system clock that raises an alarm.
 const CLOCK_STEP: Duration = Duration::from_secs(60);
-/// The number of past alarms that are kept.
-const MAX_RECENT: usize = 100;
 const DAY: Duration = Duration::from_hours(24);
 /// The number of days before a certificate's expiry at which its alarm is raised again, with the
 /// message for each stage.
@@ -74,33 +77,22 @@ impl Alarm {
     }
 }
 
-/// An alarm with its start and end times.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct RaisedAlarm {
-    /// The alarm as it was raised.
-    pub alarm: Alarm,
-    /// When the alarm was raised.
-    pub since: String,
-    /// When the alarm was cleared or replaced.
-    pub until: Option<String>,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Alarms {
     pub(super) active: Vec<Alarm>,
-    /// Newest first.
-    pub(super) recent: VecDeque<RaisedAlarm>,
     /// The monotonic and wall-clock times of the last sample.
     clocks: Option<(Instant, SystemTime)>,
     /// When the wall clock last stepped, and how far.
     step: Option<(Instant, Duration)>,
     counts: EventCounts,
     delays: Delays,
+    losses: RecentLosses,
     slowest: SlowestClients,
 }
 
 impl Alarms {
-    pub(super) fn evaluate(&mut self, state: &GatewayState, now: Instant) {
+    /// Updates the alarms. `losses` are those since the previous call.
+    pub(super) fn evaluate(&mut self, state: &GatewayState, losses: &[Loss], now: Instant) {
         let mut current = process_alarms(state, now);
         current.extend(topology_alarms(state, now));
         current.extend(pause_alarms(state, now));
@@ -117,8 +109,9 @@ impl Alarms {
             incidents.push(routes::missed_copies(route, state));
             current.extend(routes::failure(route, now));
             current.extend(routes::waits(route, now));
-            current.extend(routes::losses(route, &mut self.counts, now));
+            current.extend(routes::outcomes(route, &mut self.counts, now));
         }
+        current.extend(self.losses.sample(losses, now));
         readers::name_the_cause(&mut current, &state.routes(), now);
         for component in state.components().iter() {
             incidents.extend(component.handle.incidents());
@@ -180,46 +173,25 @@ impl Alarms {
         Some(alarm(AlarmCode::ClockStep, "process", message))
     }
 
-    /// Makes `current` the active alarms, and logs those that were raised or cleared.
+    /// Makes `current` the active alarms, and records those that were raised or cleared.
     fn update(&mut self, state: &GatewayState, current: Vec<Alarm>) {
-        let same = |a: &Alarm, b: &Alarm| a.code == b.code && a.subject == b.subject;
-        let timestamp = || format_time(SystemTime::now());
-        let mut mark_cleared = |old: &Alarm| {
-            if let Some(raised) = self
-                .recent
-                .iter_mut()
-                .find(|raised| same(&raised.alarm, old))
-            {
-                raised.until = Some(timestamp());
-            }
-        };
         let was_active = by_identity(&self.active);
         let is_active = by_identity(&current);
-        let mut raised = Vec::new();
+        let past = state.past();
         for new in &current {
-            match was_active.get(&(new.code, &*new.subject)) {
-                Some(&old) if old.code == AlarmCode::CertificateEnds && old != new => {
-                    mark_cleared(old)
-                }
-                Some(_) => continue,
-                None => {}
+            let identity = (new.code, &*new.subject);
+            // Alarms with the same code and subject share one entry.
+            if !std::ptr::eq(is_active[&identity], new) {
+                continue;
             }
-            warn!(
-                code = "ALM001",
-                alarm = new.code.as_str(),
-                subject = new.subject,
-                remedy = (!new.remedy.is_empty()).then_some(&*new.remedy),
-                "{}",
-                new.message
-            );
-            state
-                .events()
-                .push("alarm", json!({ "alarm": new, "active": true }));
-            raised.push(RaisedAlarm {
-                alarm: new.clone(),
-                since: timestamp(),
-                until: None,
-            });
+            match was_active.get(&identity) {
+                Some(&old) if old.code == AlarmCode::CertificateEnds && old != new => {
+                    past.clear(old.code, &old.subject, timestamp());
+                    announce(state, new);
+                }
+                Some(_) => past.update(new, || state.impact(new, 1)),
+                None => announce(state, new),
+            }
         }
         for old in &self.active {
             if !is_active.contains_key(&(old.code, &*old.subject)) {
@@ -232,15 +204,40 @@ impl Alarms {
                 state
                     .events()
                     .push("alarm", json!({ "alarm": old, "active": false }));
-                mark_cleared(old);
+                // Messages can expire in the second in which an outage ends.
+                past.update(old, || state.impact(old, 1));
+                past.clear(old.code, &old.subject, timestamp());
             }
         }
-        for new in raised {
-            self.recent.push_front(new);
-        }
-        self.recent.truncate(MAX_RECENT);
         self.active = current;
     }
+}
+
+/// Logs, publishes and records an alarm that has been raised.
+fn announce(state: &GatewayState, new: &Alarm) {
+    warn!(
+        code = "ALM001",
+        alarm = new.code.as_str(),
+        subject = new.subject,
+        remedy = (!new.remedy.is_empty()).then_some(&*new.remedy),
+        "{}",
+        new.message
+    );
+    state
+        .events()
+        .push("alarm", json!({ "alarm": new, "active": true }));
+    let delay = match new.code {
+        AlarmCode::BrokerDown | AlarmCode::MessagesWaiting => ALARM_DELAY,
+        code => code.kind().delay,
+    };
+    let delay = capped(delay).as_secs();
+    let since = timestamp().saturating_sub(delay);
+    state.past().raise(Raise {
+        alarm: new,
+        since,
+        impact: state.impact(new, delay + 1),
+        caused_by: state.outage_behind(new, since),
+    });
 }
 
 /// Returns the first alarm of each code and subject.
@@ -616,20 +613,16 @@ mod tests {
             configured.certificates = vec![("tls".into(), SystemTime::now() + DAY * days)];
             state.active_config.store(Arc::new(configured));
             state.sample(Instant::now());
-            state.monitor().recent_alarms().len()
+            state.past().alarms().len()
         };
         assert_eq!(
             [15, 14, 8, 7, 2, 1, 0, 0, 90].map(sample),
             [0, 1, 1, 2, 2, 3, 4, 4, 4]
         );
         assert_eq!(state.monitor().alarms(), []);
-        let recent = state.monitor().recent_alarms();
+        let recent = state.past().alarms();
         assert_eq!(recent[0].alarm.message, "certificate has expired");
         assert!(recent.iter().all(|raised| raised.until.is_some()));
-        assert_eq!(
-            (0..300).map(|round| sample(round % 2)).max(),
-            Some(MAX_RECENT)
-        );
     }
 
     #[test]

@@ -1,16 +1,26 @@
-//! The traffic history of a route: 15 minutes at one point per second, and 24 hours at one point
+//! The traffic history of a route or of the other parts: 15 minutes at one point per second, and 24 hours at one point
 //! per minute.
 //!
 //! # Limits
-//! Each route has up to 900 and 1440 points of 20 bytes, plus at most one entry per point and drop
-//! cause.
+//! Each route has up to 900 and 1440 points of 24 bytes. A point has at most one entry for each cause
+//! of loss, and [`MAX_NAMED_LOSSES`] more that name a part.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::Counters;
+use weida_engine::metrics::LossCause;
+
+use super::losses::{Loss, Part};
+
+/// The most entries of one point that name their listener, broker or queue.
+const MAX_NAMED_LOSSES: usize = 8;
+
+/// The rates of [`TrafficRate`], followed by the backlog.
+type Point = [f32; 6];
+const BACKLOG: usize = 5;
 
 /// The time range of a history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,13 +51,19 @@ impl HistoryRange {
     }
 }
 
-/// Messages dropped between two points.
+/// Messages that were dropped, expired or evicted between two points.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct DroppedMessages {
     /// Index of the point, counted back from the newest, which is 0.
     pub ago: usize,
-    /// Drop cause.
+    /// The cause.
     pub cause: String,
+    /// Whether the cause is part of normal operation, and raises no alarm.
+    pub expected: bool,
+    /// Outside a route, the part that lost them, such as `listener devices`. Of many parts, only
+    /// some are named.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub part: Option<String>,
     /// Number of messages.
     pub messages: u64,
 }
@@ -59,17 +75,27 @@ pub struct TrafficSeries {
     pub received: Vec<f32>,
     /// Messages delivered.
     pub delivered: Vec<f32>,
-    /// Messages dropped.
+    /// Messages lost.
     pub dropped: Vec<f32>,
     /// Payload bytes received.
     pub received_bytes: Vec<f32>,
     /// Payload bytes delivered.
     pub delivered_bytes: Vec<f32>,
-    /// Dropped messages, by cause.
+    /// The most messages that waited or were in flight. This is not a rate.
+    pub backlog: Vec<f32>,
+    /// Lost messages, by cause.
     pub lost: Vec<DroppedMessages>,
 }
 
-/// The traffic history of one route.
+/// The backlog and the losses of some samples.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Impact {
+    /// The most messages that waited.
+    pub(super) backlog: u64,
+    pub(super) lost: u64,
+}
+
+/// The traffic history of one route, or of all other parts.
 #[derive(Debug)]
 pub(super) struct TrafficHistory {
     samples: u64,
@@ -78,7 +104,7 @@ pub(super) struct TrafficHistory {
 }
 
 impl TrafficHistory {
-    pub(super) fn new(counters: Counters, now: Instant) -> Self {
+    pub(super) fn new(counters: &Counters, now: Instant) -> Self {
         Self {
             samples: 0,
             fine: PointRing::new(HistoryRange::FifteenMinutes, counters, now),
@@ -86,9 +112,23 @@ impl TrafficHistory {
         }
     }
 
+    /// Adds a loss to the next sample. `part` is `None` for the route whose history this is.
+    pub(super) fn record_loss(&mut self, loss: &Loss, part: Option<&Part>) {
+        self.fine.record_loss(loss, part);
+        self.coarse.record_loss(loss, part);
+    }
+
     /// Adds a sample, and returns the rates since the previous one. Returns `None` if no time has
     /// passed.
-    pub(super) fn sample(&mut self, counters: Counters, now: Instant) -> Option<TrafficRate> {
+    pub(super) fn sample(
+        &mut self,
+        counters: &Counters,
+        backlog: u64,
+        now: Instant,
+    ) -> Option<TrafficRate> {
+        for ring in [&mut self.fine, &mut self.coarse] {
+            ring.backlog = ring.backlog.max(backlog);
+        }
         let rate = self.fine.add(counters, now)?;
         self.samples += 1;
         if self.samples.is_multiple_of(HistoryRange::Day.seconds()) {
@@ -97,24 +137,35 @@ impl TrafficHistory {
         Some(rate)
     }
 
-    /// Returns the messages dropped between the last two samples, by cause.
-    pub(super) fn latest_drops(&self) -> BTreeMap<&'static str, u64> {
-        let newest = self.fine.added;
-        let drops = self.fine.drops.iter().rev();
-        let newest = drops.take_while(|record| record.point == newest);
-        newest
-            .map(|record| (record.cause, record.messages))
-            .collect()
+    /// Returns the messages lost between the last two samples.
+    pub(super) fn latest_losses(&self) -> Vec<DroppedMessages> {
+        let records = self.fine.losses_within(1);
+        records.map(|record| self.fine.describe(record)).collect()
     }
 
-    /// Returns the number of messages dropped in the last `seconds`, which can be at most 900.
-    pub(super) fn dropped_within(&self, seconds: u64) -> u64 {
-        let since = self.fine.added.saturating_sub(seconds);
-        let drops = self.fine.drops.iter().rev();
-        drops
-            .take_while(|record| record.point > since)
-            .map(|record| record.messages)
-            .sum()
+    /// Returns the number of messages lost in the last `samples` for a cause that is not expected.
+    pub(super) fn unexpected_losses(&self, samples: u64) -> u64 {
+        let records = self.fine.losses_within(samples);
+        let unexpected = records.filter(|record| !record.cause.is_expected());
+        unexpected.map(|record| record.messages).sum()
+    }
+
+    /// Returns the number of messages that the part `name` lost in the last `samples`.
+    pub(super) fn losses_of(&self, name: &str, samples: u64) -> u64 {
+        let records = self.fine.losses_within(samples);
+        let own = records.filter(|record| record.part.iter().any(|part| *part.name == *name));
+        own.map(|record| record.messages).sum()
+    }
+
+    /// Returns the largest backlog and the losses of the last `samples`.
+    pub(super) fn impact(&self, samples: u64) -> Impact {
+        let points = self.fine.points.iter().rev().take(samples as usize);
+        let backlogs = points.map(|point| point[BACKLOG] as u64);
+        let losses = self.fine.losses_within(samples);
+        Impact {
+            backlog: backlogs.max().unwrap_or_default(),
+            lost: losses.map(|record| record.messages).sum(),
+        }
     }
 
     pub(super) fn series(&self, range: HistoryRange) -> TrafficSeries {
@@ -129,32 +180,65 @@ impl TrafficHistory {
 #[derive(Debug)]
 struct PointRing {
     range: HistoryRange,
-    before: Counters,
+    /// The [`totals`] at the last point.
+    before: [u64; 4],
     at: Instant,
     /// Number of points ever added, including evicted ones.
     added: u64,
     /// The points of the range from the first one with traffic.
-    points: VecDeque<[f32; 5]>,
-    drops: VecDeque<DropRecord>,
+    points: VecDeque<Point>,
+    losses: VecDeque<LossRecord>,
+    /// The losses and the largest backlog since the last point.
+    pending: Vec<LossRecord>,
+    backlog: u64,
 }
 
 #[derive(Debug)]
-struct DropRecord {
+struct LossRecord {
     /// The sequence number of the point.
     point: u64,
-    cause: &'static str,
+    cause: LossCause,
+    part: Option<Part>,
     messages: u64,
 }
 
+const fn totals(counters: &Counters) -> [u64; 4] {
+    [
+        counters.received,
+        counters.delivered,
+        counters.received_bytes,
+        counters.delivered_bytes,
+    ]
+}
+
 impl PointRing {
-    const fn new(range: HistoryRange, before: Counters, at: Instant) -> Self {
+    const fn new(range: HistoryRange, counters: &Counters, at: Instant) -> Self {
         Self {
             range,
-            before,
+            before: totals(counters),
             at,
             added: 0,
             points: VecDeque::new(),
-            drops: VecDeque::new(),
+            losses: VecDeque::new(),
+            pending: Vec::new(),
+            backlog: 0,
+        }
+    }
+
+    fn record_loss(&mut self, loss: &Loss, part: Option<&Part>) {
+        let is_full = self.pending.len() >= MAX_NAMED_LOSSES;
+        let known = self.pending.iter_mut().find(|record| {
+            let is_catch_all = is_full && record.part.is_none();
+            record.cause == loss.cause && (record.part.as_ref() == part || is_catch_all)
+        });
+        match known {
+            Some(record) => record.messages += loss.messages,
+            None => self.pending.push(LossRecord {
+                point: self.added + 1,
+                cause: loss.cause,
+                part: if is_full { None } else { part.cloned() },
+                messages: loss.messages,
+            }),
         }
     }
 
@@ -163,20 +247,22 @@ impl PointRing {
         clippy::cast_possible_truncation,
         reason = "rates are only for display"
     )]
-    fn add(&mut self, counters: Counters, now: Instant) -> Option<TrafficRate> {
+    fn add(&mut self, counters: &Counters, now: Instant) -> Option<TrafficRate> {
         let elapsed = now.saturating_duration_since(self.at).as_secs_f64();
         if elapsed <= 0.0 {
             return None;
         }
-        let per_second = |count: fn(&Counters) -> u64| {
-            count(&counters).saturating_sub(count(&self.before)) as f64 / elapsed
-        };
+        let totals = totals(counters);
+        let [received, delivered, received_bytes, delivered_bytes] = std::array::from_fn(|index| {
+            totals[index].saturating_sub(self.before[index]) as f64 / elapsed
+        });
+        let lost: u64 = self.pending.iter().map(|record| record.messages).sum();
         let rate = TrafficRate {
-            received: per_second(|counters| counters.received),
-            delivered: per_second(|counters| counters.delivered),
-            dropped: per_second(|counters| counters.dropped.total()),
-            received_bytes: per_second(|counters| counters.received_bytes),
-            delivered_bytes: per_second(|counters| counters.delivered_bytes),
+            received,
+            delivered,
+            dropped: lost as f64 / elapsed,
+            received_bytes,
+            delivered_bytes,
         };
         self.added += 1;
         if self.points.len() == self.range.points() {
@@ -184,11 +270,11 @@ impl PointRing {
         }
         let oldest = self.added.saturating_sub(self.range.points() as u64);
         while self
-            .drops
+            .losses
             .front()
             .is_some_and(|record| record.point <= oldest)
         {
-            self.drops.pop_front();
+            self.losses.pop_front();
         }
         self.points.push_back([
             rate.received as f32,
@@ -196,24 +282,33 @@ impl PointRing {
             rate.dropped as f32,
             rate.received_bytes as f32,
             rate.delivered_bytes as f32,
+            std::mem::take(&mut self.backlog) as f32,
         ]);
         // Leading zeros are implied, so that an idle route does not grow by 60 KiB in its first day.
-        while self.points.front() == Some(&[0.0; 5]) {
+        while self.points.front() == Some(&Point::default()) {
             self.points.pop_front();
         }
-        let causes = counters.dropped.iter().zip(self.before.dropped.iter());
-        for ((cause, count), (_, before)) in causes {
-            if count > before {
-                self.drops.push_back(DropRecord {
-                    point: self.added,
-                    cause: cause.as_str(),
-                    messages: count - before,
-                });
-            }
-        }
-        self.before = counters;
+        self.losses.extend(self.pending.drain(..));
+        self.before = totals;
         self.at = now;
         Some(rate)
+    }
+
+    fn losses_within(&self, points: u64) -> impl Iterator<Item = &LossRecord> {
+        let since = self.added.saturating_sub(points);
+        let newest_first = self.losses.iter().rev();
+        newest_first.take_while(move |record| record.point > since)
+    }
+
+    fn describe(&self, record: &LossRecord) -> DroppedMessages {
+        let part = record.part.as_ref();
+        DroppedMessages {
+            ago: usize::try_from(self.added.saturating_sub(record.point)).unwrap_or(usize::MAX),
+            cause: record.cause.as_str().to_owned(),
+            expected: record.cause.is_expected(),
+            part: part.map(|part| format!("{} {}", part.kind, part.name)),
+            messages: record.messages,
+        }
     }
 
     fn series(&self) -> TrafficSeries {
@@ -221,23 +316,22 @@ impl PointRing {
         let added = usize::try_from(self.added).unwrap_or(usize::MAX);
         let implied = added.min(self.range.points()) - self.points.len();
         let column = |index: usize| {
-            let points = std::iter::repeat_n(&[0.0; 5], implied).chain(&self.points);
-            points
-                .map(|point| (point[index] * 1000.0).round() / 1000.0)
+            let stored = self.points.iter().map(|point| point[index]);
+            let values = std::iter::repeat_n(0.0, implied).chain(stored);
+            values
+                .map(|value| (value * 1000.0).round() / 1000.0)
                 .collect()
         };
-        let drops = self.drops.iter().map(|record| DroppedMessages {
-            ago: usize::try_from(self.added - record.point).unwrap_or(usize::MAX),
-            cause: record.cause.to_owned(),
-            messages: record.messages,
-        });
+        // The losses of the current minute count at the newest point, so that both ranges agree.
+        let losses = self.losses.iter().chain(&self.pending);
         TrafficSeries {
             received: column(0),
             delivered: column(1),
             dropped: column(2),
             received_bytes: column(3),
             delivered_bytes: column(4),
-            lost: drops.collect(),
+            backlog: column(BACKLOG),
+            lost: losses.map(|record| self.describe(record)).collect(),
         }
     }
 }
@@ -249,7 +343,7 @@ pub struct TrafficRate {
     pub received: f64,
     /// Messages delivered.
     pub delivered: f64,
-    /// Messages dropped.
+    /// Messages lost.
     pub dropped: f64,
     /// Payload bytes received.
     pub received_bytes: f64,
@@ -261,62 +355,82 @@ pub struct TrafficRate {
 mod tests {
     use std::time::Duration;
 
-    use weida_engine::{DropCause, Engine, Outcome};
+    use weida_engine::DropCause;
 
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// With one drop per second, each range keeps its own number of points, and evicts drops along
+    fn loss(name: &str) -> Loss {
+        Loss {
+            part: Part {
+                kind: "queue",
+                name: name.into(),
+            },
+            cause: DropCause::QueueFull.into(),
+            messages: 1,
+            are_requests: false,
+        }
+    }
+
+    /// With one loss per second, each range keeps its own number of points, and evicts losses along
     /// with them.
     #[tokio::test(start_paused = true)]
     async fn each_range_keeps_a_bounded_number_of_points() {
-        let engine = Engine::new("up".into(), None);
-        let start = Instant::now();
-        let mut history = TrafficHistory::new(engine.counters(), start);
-        let mut now = start;
-        for _ in 0..1000 {
+        let mut counters = Counters::default();
+        let mut now = Instant::now();
+        let mut history = TrafficHistory::new(&counters, now);
+        for second in 0..1000 {
             now += SECOND;
-            engine.discard(7, &Outcome::Dropped(DropCause::QueueFull));
-            let rate = history.sample(engine.counters(), now).unwrap();
+            counters.received_bytes += 7;
+            history.record_loss(&loss("a"), None);
+            let rate = history.sample(&counters, second % 30, now).unwrap();
             assert!((rate.dropped - 1.0).abs() < 0.01 && (rate.received_bytes - 7.0).abs() < 0.1);
         }
-        assert_eq!(history.sample(engine.counters(), now), None);
+        assert_eq!(history.sample(&counters, 0, now), None);
         let seconds = history.series(HistoryRange::FifteenMinutes);
         assert_eq!((seconds.received.len(), seconds.lost.len()), (900, 900));
         assert_eq!((seconds.lost[0].ago, seconds.lost[899].ago), (899, 0));
         let minutes = history.series(HistoryRange::Day);
-        assert_eq!((minutes.received.len(), minutes.lost[0].messages), (16, 60));
-        assert_eq!(history.dropped_within(60), 60);
-        assert_eq!(history.latest_drops(), BTreeMap::from([("queue_full", 1)]));
+        assert_eq!(minutes.backlog, [29.0; 16]);
+        let lost = minutes.lost.iter().map(|lost| lost.messages);
+        assert_eq!(lost.sum::<u64>(), 1000);
+        assert_eq!(
+            history.impact(5),
+            Impact {
+                backlog: 9,
+                lost: 5
+            }
+        );
+        assert_eq!(history.latest_losses(), seconds.lost[899..]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn sample_without_drops_reports_none() {
-        let engine = Engine::new("up".into(), None);
-        let mut history = TrafficHistory::new(engine.counters(), Instant::now());
-        engine.discard(1, &Outcome::Dropped(DropCause::Loop));
-        let now = Instant::now() + SECOND;
-        assert!(history.sample(engine.counters(), now).is_some());
-        assert!(history.sample(engine.counters(), now + SECOND).is_some());
-        assert!(history.latest_drops().is_empty());
-        assert_eq!(
-            (history.dropped_within(1), history.dropped_within(2)),
-            (0, 1)
-        );
+    async fn losses_of_many_parts_are_all_counted_in_few_entries() {
+        let start = Instant::now();
+        let mut history = TrafficHistory::new(&Counters::default(), start);
+        for number in 0..1000 {
+            let loss = loss(&format!("/q{number}"));
+            history.record_loss(&loss, Some(&loss.part));
+        }
+        history.sample(&Counters::default(), 0, start + SECOND);
+        assert_eq!(history.latest_losses().len(), MAX_NAMED_LOSSES + 1);
+        assert_eq!(history.impact(1).lost, 1000);
+        assert_eq!(history.losses_of("/q0", 1), 1);
+        history.sample(&Counters::default(), 0, start + SECOND * 2);
+        assert_eq!(history.latest_losses(), []);
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_route_stores_no_points_but_shows_them() {
-        let engine = Engine::new("up".into(), None);
         let start = Instant::now();
-        let mut history = TrafficHistory::new(engine.counters(), start);
+        let mut history = TrafficHistory::new(&Counters::default(), start);
         for second in 1..=4 {
             if second == 3 {
                 assert!(history.fine.points.is_empty());
-                engine.discard(1, &Outcome::Dropped(DropCause::Loop));
+                history.record_loss(&loss("a"), None);
             }
-            history.sample(engine.counters(), start + SECOND * second);
+            history.sample(&Counters::default(), 0, start + SECOND * second);
         }
         let series = history.series(HistoryRange::FifteenMinutes);
         assert_eq!(series.dropped, [0.0, 0.0, 1.0, 0.0]);

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
@@ -15,9 +15,11 @@ use weida_engine::metrics::RouteState;
 use weida_engine::{Counters, RouteId};
 
 use super::GatewayState;
-use super::alarms::{Alarm, Alarms, RaisedAlarm, format_time};
+use super::alarms::{Alarm, Alarms, format_time};
 use super::fill::FillTrends;
-use super::history::{HistoryRange, TrafficHistory, TrafficRate, TrafficSeries};
+use super::history::{HistoryRange, Impact, TrafficHistory, TrafficRate, TrafficSeries};
+use super::impact::backlog;
+use super::losses::{Loss, LossLedger};
 use super::unmatched::MatchWatches;
 
 /// How long a route keeps showing the error that caused a message to be dropped or dead-lettered.
@@ -64,6 +66,9 @@ struct RouteSample {
 #[derive(Debug, Default)]
 pub struct Monitor {
     routes: Mutex<HashMap<RouteId, RouteSample>>,
+    /// The history of the listeners, brokers and queues, and of routes that have been removed.
+    other_parts: Mutex<Option<TrafficHistory>>,
+    ledger: Mutex<LossLedger>,
     brokers: Mutex<HashMap<Arc<str>, BrokerSample>>,
     alarms: Mutex<Alarms>,
     pub(super) fill_trends: Mutex<FillTrends>,
@@ -80,34 +85,55 @@ impl Monitor {
             .map_or_else(TrafficRate::default, |sample| sample.rate)
     }
 
-    /// Returns a route's traffic history, which is empty before the first sample.
+    /// Returns the history of a route, or with `None` that of all other parts. It is empty before the
+    /// first sample.
     #[must_use]
-    pub fn series(&self, route: &RouteId, range: HistoryRange) -> TrafficSeries {
-        let routes = self.routes.lock();
-        let sample = routes.get(route);
-        sample.map_or_else(TrafficSeries::default, |sample| {
-            sample.history.series(range)
-        })
+    pub fn series(&self, route: Option<&RouteId>, range: HistoryRange) -> TrafficSeries {
+        let series = |history: &TrafficHistory| history.series(range);
+        let found = match route {
+            Some(route) => self
+                .routes
+                .lock()
+                .get(route)
+                .map(|sample| series(&sample.history)),
+            None => self.other_parts.lock().as_ref().map(series),
+        };
+        found.unwrap_or_default()
     }
 
-    /// Returns the number of messages that a route dropped in the last minute.
+    /// Returns the number of messages that all parts have dropped, expired or evicted since startup.
+    #[must_use]
+    pub fn lost(&self) -> u64 {
+        self.ledger.lock().total
+    }
+
+    /// Returns the largest backlog and the losses of a route in the last `samples`.
+    pub(super) fn route_impact(&self, route: &RouteId, samples: u64) -> Impact {
+        let routes = self.routes.lock();
+        let sample = routes.get(route);
+        sample.map_or_else(Impact::default, |sample| sample.history.impact(samples))
+    }
+
+    /// Returns the losses of the listener, broker or queue `name` in the last `samples`.
+    pub(super) fn lost_elsewhere(&self, name: &str, samples: u64) -> u64 {
+        let history = self.other_parts.lock();
+        history
+            .as_ref()
+            .map_or(0, |history| history.losses_of(name, samples))
+    }
+
+    /// Returns the number of messages that a route lost unexpectedly in the last minute.
     #[must_use]
     pub fn dropped_last_minute(&self, route: &RouteId) -> u64 {
         let routes = self.routes.lock();
         let sample = routes.get(route);
-        sample.map_or(0, |sample| sample.history.dropped_within(60))
+        sample.map_or(0, |sample| sample.history.unexpected_losses(60))
     }
 
     /// Returns the alarms of the last sample. See also [`GatewayState::alarms`].
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
         self.alarms.lock().active.clone()
-    }
-
-    /// Returns the most recent alarms, newest first, including cleared ones.
-    #[must_use]
-    pub fn recent_alarms(&self) -> Vec<RaisedAlarm> {
-        self.alarms.lock().recent.iter().cloned().collect()
     }
 
     /// Returns the error that is delaying a route now, or else one that caused a drop or dead
@@ -136,6 +162,11 @@ impl Monitor {
         let all = state.routes();
         let has_subscribers = state.events().has_subscribers();
         let mut rates = Vec::new();
+        let losses = self.ledger.lock().sample(state);
+        let mut by_route = HashMap::<_, Vec<_>>::new();
+        for loss in losses.iter().filter(|loss| loss.part.is_route()) {
+            by_route.entry(&*loss.part.name).or_default().push(loss);
+        }
         let mut routes = self.routes.lock();
         for route in all.iter() {
             let counters = route.engine().counters();
@@ -145,7 +176,7 @@ impl Monitor {
                 .or_insert_with(|| RouteSample {
                     state: route_state,
                     rate: TrafficRate::default(),
-                    history: TrafficHistory::new(counters, now),
+                    history: TrafficHistory::new(&counters, now),
                     counters,
                     last_loss: None,
                 });
@@ -172,10 +203,13 @@ impl Monitor {
                     json!({ "route": name, "state": route_state.as_str(), "reason": reason });
                 state.events().push("state", event);
             }
-            if let Some(rate) = sample.history.sample(counters, now) {
+            for loss in by_route.remove(route.name().as_str()).unwrap_or_default() {
+                sample.history.record_loss(loss, None);
+            }
+            if let Some(rate) = sample.history.sample(&counters, backlog(route), now) {
                 sample.rate = rate;
                 if has_subscribers {
-                    rates.push((route.name(), rate, sample.history.latest_drops()));
+                    rates.push(rates_entry(Some(route.name()), rate, &sample.history));
                 }
             }
         }
@@ -185,24 +219,33 @@ impl Monitor {
             routes.retain(|id, _| ids.contains(id));
         }
         drop(routes);
+        let of_removed_routes = by_route.into_values().flatten();
+        let elsewhere = losses.iter().filter(|loss| !loss.part.is_route());
+        rates.extend(self.sample_other_parts(state, elsewhere.chain(of_removed_routes), now));
         if has_subscribers {
-            let entries = rates.iter().map(|(name, rate, drops)| {
-                json!({
-                    "route": name.as_str(),
-                    "received_per_second": rate.received,
-                    "delivered_per_second": rate.delivered,
-                    "dropped_per_second": rate.dropped,
-                    "received_bytes_per_second": rate.received_bytes,
-                    "delivered_bytes_per_second": rate.delivered_bytes,
-                    "lost": drops,
-                })
-            });
-            let entries: Vec<_> = entries.collect();
-            state.events().push("rates", entries);
+            state.events().push("rates", rates);
         }
         self.sample_brokers(state);
         state.sample_topics(now);
-        self.alarms.lock().evaluate(state, now);
+        self.alarms.lock().evaluate(state, &losses, now);
+    }
+
+    /// Samples the parts that are not routes, and returns their entry of the event `rates`.
+    fn sample_other_parts<'a>(
+        &self,
+        state: &GatewayState,
+        losses: impl Iterator<Item = &'a Loss>,
+        now: Instant,
+    ) -> Option<Value> {
+        let backlog = state.queued_messages(|_| true);
+        let no_traffic = Counters::default();
+        let mut history = self.other_parts.lock();
+        let history = history.get_or_insert_with(|| TrafficHistory::new(&no_traffic, now));
+        for loss in losses {
+            history.record_loss(loss, Some(&loss.part));
+        }
+        let rate = history.sample(&no_traffic, backlog, now)?;
+        Some(rates_entry(None, rate, history))
     }
 
     fn sample_brokers(&self, state: &GatewayState) {
@@ -237,6 +280,20 @@ impl Monitor {
             sample.was_running = broker.is_running();
         }
     }
+}
+
+/// Returns the entry of a route, or of the other parts, in the event `rates`.
+fn rates_entry(route: Option<&RouteId>, rate: TrafficRate, history: &TrafficHistory) -> Value {
+    json!({
+        "route": route.map(RouteId::as_str),
+        "received_per_second": rate.received,
+        "delivered_per_second": rate.delivered,
+        "dropped_per_second": rate.dropped,
+        "received_bytes_per_second": rate.received_bytes,
+        "delivered_bytes_per_second": rate.delivered_bytes,
+        "backlog": history.impact(1).backlog,
+        "lost": history.latest_losses(),
+    })
 }
 
 const fn is_stuck(state: RouteState) -> bool {

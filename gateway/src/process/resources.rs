@@ -13,7 +13,7 @@ use weida_engine::{GatewayId, Pressure};
 use super::sockets::Sockets;
 use super::{RunError, fatal, storage_failure};
 use crate::config::Config;
-use crate::monitor::GatewayState;
+use crate::monitor::{GatewayState, NewFolder, timestamp};
 use crate::storage::Storage;
 use crate::storage::addresses::{self, BrokerAddresses};
 use crate::telemetry::traces::Tracer;
@@ -37,13 +37,14 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    /// Starts routes and components.
+    /// Starts routes and components, and records the start.
     pub(super) async fn start_topology(
         &self,
         config: Arc<Config>,
         storage: Storage,
         gateway_id: GatewayId,
         sockets: Sockets,
+        new_folder: Option<NewFolder>,
     ) -> Result<Topology, RunError> {
         let persistence = storage.routes;
         let store = storage.durable;
@@ -102,11 +103,15 @@ impl Resources {
         spawn_blocking(move || config.record_run())
             .await
             .map_err(fatal)?;
+        let past = state.past();
+        past.record_start(store.clone(), state.name(), new_folder, timestamp())
+            .await;
         if let Some(store) = store {
             topology.spawn_until_drain(|stop| async move {
                 let current = || state.preferred_addresses();
                 tokio::join!(
                     addresses::track(&*store, stored_addresses, current, stop.clone()),
+                    stop.run_until_cancelled(state.past().save_changes()),
                     stop.run_until_cancelled(source_states.save_changes(&*store))
                 );
             });

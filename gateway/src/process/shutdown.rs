@@ -13,7 +13,7 @@ use super::event_loop::ShutdownRequest;
 use super::host::{SignalAction, Signals};
 use super::reload::Gateway;
 use crate::admin::Status;
-use crate::monitor::GatewayState;
+use crate::monitor::{GatewayState, Stop, timestamp};
 use crate::topology::drain::DrainReport;
 
 /// Drains the gateway. SIGQUIT or a second signal aborts the drain.
@@ -78,6 +78,13 @@ async fn drain(
     if let Some(topology) = gateway.topology.take() {
         let remaining = limit.saturating_sub(start.elapsed());
         report = topology.into_shutdown().run(remaining, abort).await;
+        let stop = Stop {
+            at: timestamp(),
+            has_failed: gateway.failed.is_cancelled(),
+            lost: report.lost,
+        };
+        let recorded = gateway.state.past().record_stop(stop);
+        abort.run_until_cancelled(recorded).await;
     }
     // The store has no more writers, so a standby can take over.
     drop(gateway.release.take());

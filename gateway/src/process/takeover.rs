@@ -80,7 +80,7 @@ async fn start(
     let storage = storage::load(&config, parts.store, resources.failed.clone()).await;
     let storage = storage.map_err(storage_failure)?;
     let topology = resources
-        .start_topology(config, storage, parts.gateway_id, parts.sockets)
+        .start_topology(config, storage, parts.gateway_id, parts.sockets, None)
         .await?;
     Ok((topology, parts.release))
 }

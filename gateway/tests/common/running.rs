@@ -86,6 +86,11 @@ impl BlockingGateway {
         self.started.as_mut().unwrap().signal(Signal::Term);
     }
 
+    pub(crate) fn kill(&mut self) {
+        self.started.as_mut().unwrap().signal(Signal::Kill);
+        self.exit_code();
+    }
+
     pub(crate) fn exit_code(&mut self) -> Option<i32> {
         block_on(self.started.as_mut().unwrap().wait_for_exit(TIMEOUT))
     }

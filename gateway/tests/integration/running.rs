@@ -4,6 +4,7 @@ mod brokers;
 mod clients;
 mod expressions;
 mod first_mistakes;
+mod history;
 mod http;
 mod logs;
 mod operators;

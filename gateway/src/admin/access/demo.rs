@@ -37,8 +37,8 @@ impl DemoAccess {
     }
 }
 
-/// Returns whether a request is for a resource that the dashboard has buttons for, and cannot come
-/// from another website.
+/// Returns whether a request is for a resource that the dashboard has buttons for, or for the
+/// status that enables them, and cannot come from another website.
 ///
 /// The `Host` header must name loopback, which rules out DNS rebinding.
 fn is_local_dashboard_action(request: &Request) -> bool {
@@ -55,7 +55,7 @@ fn is_local_dashboard_action(request: &Request) -> bool {
     });
     matches!(
         resource,
-        Some("routes" | "brokers" | "sessions" | "deadletters")
+        Some("status" | "routes" | "brokers" | "sessions" | "deadletters")
     ) && is_loopback
         && !is_cross_site(request, "http://")
 }

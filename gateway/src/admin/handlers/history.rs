@@ -23,17 +23,19 @@ pub(crate) struct HistoryQuery {
 pub(crate) struct History {
     /// Seconds between two points.
     step_seconds: u64,
+    /// An entry for each route, and a last one for all other parts. Each lost message is in one.
     routes: Vec<RouteHistory>,
 }
 
 /// Traffic history of one route.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RouteHistory {
-    route: String,
+    /// `null` for the listeners, brokers and queues, which have only losses and a backlog.
+    route: Option<String>,
     track: TrafficSeries,
 }
 
-/// Returns the recent message rates and drops of each route.
+/// Returns the recent message rates, backlogs and losses.
 #[utoipa::path(get, path = "/api/v1/history", tag = "watching", params(HistoryQuery),
     responses((status = 200, body = History)))]
 pub(in crate::admin) async fn history(
@@ -46,11 +48,15 @@ pub(in crate::admin) async fn history(
     };
     let routes = state.routes();
     let histories = routes.iter().map(|route| RouteHistory {
-        route: route.name().as_str().to_owned(),
-        track: state.monitor().series(route.id(), range),
+        route: Some(route.name().as_str().to_owned()),
+        track: state.monitor().series(Some(route.id()), range),
     });
+    let other_parts = RouteHistory {
+        route: None,
+        track: state.monitor().series(None, range),
+    };
     Json(History {
         step_seconds: range.seconds(),
-        routes: histories.collect(),
+        routes: histories.chain([other_parts]).collect(),
     })
 }

@@ -23,10 +23,10 @@ use super::routes::RouteView;
 use crate::admin::access::Caller;
 use crate::admin::problem::Problem;
 use crate::config::settings::{Change, Setting};
-use crate::config::{DefaultKey, defaults, load_text, needs_restart};
+use crate::config::{DefaultKey, Role, defaults, load_text, needs_restart};
 use crate::monitor::{
     Alarm, ClusterView, Command, CommandError, DiagnosticSchema, FillLevel, GatewayState,
-    RaisedAlarm, ReloadResult, RetirementStatus,
+    RaisedAlarm, ReloadResult, RetirementStatus, StartInfo,
 };
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::resident_bytes;
@@ -61,10 +61,20 @@ pub(crate) struct Status {
     uptime_seconds: u64,
     /// Active alarms, the most severe first.
     alarms: Vec<Alarm>,
-    /// The last 100 alarms, newest first.
+    /// The last 100 alarms, also of earlier runs. The last to be raised comes first.
     recent_alarms: Vec<RaisedAlarm>,
+    /// The last 20 starts, newest first.
+    recent_starts: Vec<StartInfo>,
+    /// Messages that were dropped, expired or evicted since startup, in any part of the gateway.
+    lost: u64,
+    /// Whether the caller's role allows it only to read.
+    read_only: bool,
+    /// Whether the caller has presented no credentials.
+    anonymous: bool,
     /// Memory in use, if the operating system reports it.
     memory_bytes: Option<u64>,
+    /// `limits.memory_high`, if there is a limit.
+    memory_high_bytes: Option<u64>,
     /// 0 normally, 1 above `memory_high`, 2 above `memory_max`.
     memory_pressure: u8,
     /// How full the store is, followed by its parts that have their own limits.
@@ -96,8 +106,7 @@ impl Status {
         sites.sort_by_key(|site| (!site.gone, !site.unhealthy, site.online));
         let addresses = state.bound_addresses();
         let alarms = state.alarms();
-        let mut recent_alarms = state.monitor().recent_alarms();
-        recent_alarms.sort_by(|a, b| b.since.cmp(&a.since));
+        let memory = state.config().and_then(|config| config.memory);
         Self {
             schema: 1,
             state: state.overall_state(&alarms).to_owned(),
@@ -108,8 +117,13 @@ impl Status {
             config_hash: state.reloads().loaded().settings.hash(),
             uptime_seconds: state.uptime().as_secs(),
             alarms,
-            recent_alarms,
+            recent_alarms: state.past().alarms(),
+            recent_starts: state.past().starts(),
+            lost: state.monitor().lost(),
+            read_only: false,
+            anonymous: false,
             memory_bytes: resident_bytes(),
+            memory_high_bytes: memory.map(|limits| limits.high),
             memory_pressure: state.pressure() as u8,
             store_usage: state.fill_levels(),
             cluster: state.cluster(),
@@ -129,8 +143,15 @@ impl Status {
 /// Returns the status of the gateway, its listeners, brokers and routes.
 #[utoipa::path(get, path = "/api/v1/status", tag = "process",
     responses((status = 200, body = Status)))]
-pub(in crate::admin) async fn status(State(state): State<Arc<GatewayState>>) -> Json<Status> {
-    Json(Status::new(&state))
+pub(in crate::admin) async fn status(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+) -> Json<Status> {
+    Json(Status {
+        read_only: caller.role < Role::Operate,
+        anonymous: caller.is_anonymous(),
+        ..Status::new(&state)
+    })
 }
 
 /// The active configuration.

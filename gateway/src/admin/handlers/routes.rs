@@ -65,6 +65,8 @@ pub(crate) struct RouteView {
     requeued: u64,
     /// Messages dropped, by cause.
     dropped: BTreeMap<String, u64>,
+    /// All messages that the route dropped, expired or evicted, by cause.
+    lost: BTreeMap<String, u64>,
     /// Messages dead-lettered.
     dead_lettered: u64,
     /// Dead letters currently stored.
@@ -157,6 +159,7 @@ impl RouteView {
         let stats = route.stats();
         let status = route.status(now);
         let dropped = counters.dropped.iter().filter(|(_, count)| *count > 0);
+        let lost = route.shared().losses().iter();
         let rate = state.monitor().rate(route.id());
         let dead_letters = route.dead_letters();
         let histogram = route.engine().latency();
@@ -190,6 +193,9 @@ impl RouteView {
             expired: counters.expired,
             requeued: counters.requeued,
             dropped: dropped
+                .map(|(cause, count)| (cause.as_str().to_owned(), count))
+                .collect(),
+            lost: lost
                 .map(|(cause, count)| (cause.as_str().to_owned(), count))
                 .collect(),
             dead_lettered: counters.dead_lettered.total(),

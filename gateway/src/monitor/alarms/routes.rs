@@ -65,8 +65,8 @@ pub(super) fn waits(route: &RouteHandle, now: Instant) -> Vec<Alarm> {
     alarms
 }
 
-/// Returns the alarms for messages that the route has given up.
-pub(super) fn losses(route: &RouteHandle, counts: &mut EventCounts, now: Instant) -> Vec<Alarm> {
+/// Returns the alarms for the route's failed requests, dead letters and counters.
+pub(super) fn outcomes(route: &RouteHandle, counts: &mut EventCounts, now: Instant) -> Vec<Alarm> {
     let name = route.name().as_str();
     let counters = route.engine().counters();
     let mut recent = |code, totals: CauseCounts| -> Vec<(DropCause, u64)> {
@@ -81,12 +81,6 @@ pub(super) fn losses(route: &RouteHandle, counts: &mut EventCounts, now: Instant
     if route.config().route.is_request {
         let failed = recent(AlarmCode::RequestsFailed, counters.dropped);
         alarms.extend(failed_requests(name, &failed));
-    } else {
-        let mut dropped = recent(AlarmCode::MessagesDropped, counters.dropped);
-        dropped.retain(|(cause, _)| *cause != DropCause::NoSubscriber);
-        if !dropped.is_empty() {
-            alarms.push(dropped_messages(name, &dropped));
-        }
     }
     let dead = recent(AlarmCode::DeadLettersNew, counters.dead_lettered);
     if !dead.is_empty() {
@@ -118,25 +112,6 @@ fn new_dead_letters(route: &str, dead: &[(DropCause, u64)], stored: usize) -> Al
         );
     }
     raised
-}
-
-/// Returns the alarm for dropped messages, with the remedy for their most frequent cause.
-fn dropped_messages(route: &str, dropped: &[(DropCause, u64)]) -> Alarm {
-    let most = dropped.iter().max_by_key(|(_, count)| *count);
-    let remedy = most.and_then(|(cause, _)| match cause {
-        DropCause::QueueFull => Some(
-            "Speed up the destination, or send less. To keep what it cannot take yet, set \
-             `overflow = \"spill\"` on the route.",
-        ),
-        DropCause::TooLarge => Some(
-            "Raise the size limit that `weida-gateway tap {route}` names, or send smaller messages. \
-             The route's own limit is `max_message_bytes`.",
-        ),
-        DropCause::StoreFull => Some("Let the backlog drain, or raise `store.max_bytes` and reload."),
-        _ => None,
-    });
-    let cause = Reason::from(format!("dropped messages: {}", list(dropped)));
-    alarm(AlarmCode::MessagesDropped, route, cause.or_remedy(remedy))
 }
 
 fn failed_requests(route: &str, failed: &[(DropCause, u64)]) -> Option<Alarm> {
@@ -219,18 +194,6 @@ impl SlowestClients {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_a_full_route_is_advised_to_spill() {
-        for &cause in DropCause::ALL {
-            let remedy = dropped_messages("up", &[(cause, 1)]).remedy;
-            assert_eq!(
-                remedy.contains("spill"),
-                cause == DropCause::QueueFull,
-                "{cause}"
-            );
-        }
-    }
 
     #[test]
     fn replay_is_advised_only_while_dead_letters_are_stored() {

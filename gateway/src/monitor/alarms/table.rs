@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use utoipa::ToSchema;
 use weida_engine::adapter::IncidentKind;
 
@@ -96,6 +96,7 @@ macro_rules! alarms {
         }
 
         const TABLE: &[AlarmKind] = &[$($kind),+];
+        const CODES: &[AlarmCode] = &[$(AlarmCode::$code),+];
     };
 }
 
@@ -104,6 +105,10 @@ impl AlarmCode {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         self.kind().code
+    }
+
+    pub(in crate::monitor) const fn severity(self) -> Severity {
+        self.kind().severity
     }
 
     pub(super) const fn kind(self) -> &'static AlarmKind {
@@ -133,6 +138,15 @@ impl AlarmCode {
 impl Serialize for AlarmCode {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(self.as_str())
+    }
+}
+
+impl<'de> Deserialize<'de> for AlarmCode {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let name = String::deserialize(deserializer)?;
+        let code = CODES.iter().find(|code| code.as_str() == name);
+        code.copied()
+            .ok_or_else(|| de::Error::custom("unknown alarm"))
     }
 }
 
@@ -357,8 +371,7 @@ alarms! {
     .lasting(600),
     MessagesDropped = warning(
         "messages_dropped",
-        "A route has [dropped messages](troubleshooting.md#a-message-does-not-arrive), other than \
-         for lack of a subscriber.",
+        "A route, listener, socket or queue has [lost messages](#lost-messages).",
         "Run `weida-gateway tap {route}` to see the error.",
     )
     .lasting(5 * 60),

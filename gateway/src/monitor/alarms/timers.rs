@@ -9,16 +9,19 @@ use tokio::time::Instant;
 use super::{Alarm, AlarmCode};
 
 /// Returns whether `timer` has run out since `start`.
-///
-/// In a debug build, `WEIDA_ALARM_TIMER` caps every timer, so that the drills need not wait.
 pub(in crate::monitor) fn has_elapsed(timer: Duration, start: Instant, now: Instant) -> bool {
+    now >= start + capped(timer)
+}
+
+/// In a debug build, `WEIDA_ALARM_TIMER` caps every timer, so that the drills need not wait.
+pub(super) fn capped(timer: Duration) -> Duration {
     static CAP: LazyLock<Duration> = LazyLock::new(|| match std::env::var("WEIDA_ALARM_TIMER") {
         Ok(text) if cfg!(debug_assertions) => {
             humantime::parse_duration(&text).unwrap_or(Duration::MAX)
         }
         Ok(_) | Err(_) => Duration::MAX,
     });
-    now >= start + timer.min(*CAP)
+    timer.min(*CAP)
 }
 
 /// Returns whether an event at `at` still raises the alarm `code`.

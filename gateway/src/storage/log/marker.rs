@@ -34,12 +34,18 @@ pub(crate) fn report_missing_store(data_dir: &Path, settings: &Settings, metrics
     }
 }
 
-/// Records in `data_dir` that the store has been opened.
-pub(crate) fn mark_store(data_dir: &Path, settings: &Settings) {
+/// Records in `data_dir` that the store has been opened. Returns whether it is the folder's first
+/// store, or `None` if it is in memory.
+pub(crate) fn mark_store(data_dir: &Path, settings: &Settings) -> Option<bool> {
+    if settings.engine != StoreEngine::Log {
+        return None;
+    }
     let marker = data_dir.join(MARKER);
+    let last = std::fs::read(&marker).ok();
     let path = settings.path.as_os_str().as_bytes();
-    if settings.engine == StoreEngine::Log && std::fs::read(&marker).ok().as_deref() != Some(path) {
+    if last.as_deref() != Some(path) {
         // A full disk must not prevent the start. The next start tries again.
         let _: std::io::Result<()> = std::fs::write(marker, path);
     }
+    Some(last.is_none())
 }

@@ -45,7 +45,7 @@ async fn live_allocations(gateway: &mut InProcessGateway, linger: Duration) -> (
         let objects = stats.allocations.saturating_sub(stats.deallocations);
         // The history of alarms is bounded too. The slower the machine, the more often a sample of
         // the monitor sees a rejected reload.
-        let alarms = gateway.state.monitor().recent_alarms().len();
+        let alarms = gateway.state.past().alarms().len();
         let objects = objects - alarms * ALLOCATIONS_PER_ALARM;
         let bytes = stats
             .bytes_allocated

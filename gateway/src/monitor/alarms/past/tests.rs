@@ -1,0 +1,167 @@
+//! Tests of the past alarms and starts, across restarts.
+
+use weida_engine::MemoryStore;
+
+use super::alarms::MAX_ALARMS;
+use super::*;
+use crate::monitor::alarms::alarm;
+
+const HOUR: u64 = 60 * 60;
+
+fn new_store() -> Arc<dyn Store> {
+    Arc::new(MemoryStore::new(u64::MAX, u64::MAX))
+}
+
+async fn start(store: &Arc<dyn Store>, now: Timestamp) -> Past {
+    let past = Past::default();
+    let store = Some(Arc::clone(store));
+    past.record_start(store, "plant", None, now).await;
+    past
+}
+
+fn outage() -> Alarm {
+    alarm(AlarmCode::BrokerDown, "cloud", "connection refused")
+}
+
+fn raise(past: &Past, alarm: &Alarm, since: Timestamp, caused_by: Option<&str>) {
+    past.raise(Raise {
+        alarm,
+        since,
+        impact: Impact::default(),
+        caused_by: caused_by.map(str::to_owned),
+    });
+}
+
+async fn stop(past: &Past, at: Timestamp, has_failed: bool) {
+    let lost = 3;
+    past.record_stop(Stop {
+        at,
+        has_failed,
+        lost,
+    })
+    .await;
+}
+
+async fn rows(store: &Arc<dyn Store>) -> Vec<(Bytes, Bytes)> {
+    store.scan(Table::Gateway.all(), usize::MAX).await.unwrap()
+}
+
+#[tokio::test]
+async fn alarm_that_recurs_within_an_hour_continues_across_a_restart() {
+    let store = new_store();
+    let past = start(&store, 0).await;
+    raise(&past, &outage(), 100, None);
+    past.update(&outage(), || Impact {
+        backlog: 9,
+        lost: 2,
+    });
+    stop(&past, 400, false).await;
+
+    let past = start(&store, 500).await;
+    assert!(past.alarms()[0].interrupted);
+    raise(&past, &outage(), 500, None);
+    past.update(&outage(), || Impact {
+        backlog: 4,
+        lost: 5,
+    });
+    past.clear(AlarmCode::BrokerDown, "cloud", 600);
+    raise(&past, &outage(), 600 + HOUR, None);
+    past.save().await.unwrap();
+
+    let [crashed, continued] = &start(&store, 2 * HOUR).await.alarms()[..] else {
+        panic!("expected two entries");
+    };
+    let expected = RaisedAlarm {
+        alarm: outage(),
+        since: "1970-01-01T00:01:40Z".to_owned(),
+        until: Some("1970-01-01T00:10:00Z".to_owned()),
+        interrupted: false,
+        count: 2,
+        seconds: 400,
+        largest_backlog: 9,
+        lost: 7,
+        caused_by: None,
+    };
+    assert_eq!(*continued, expected);
+    assert!(crashed.interrupted);
+    assert_eq!(crashed.until.as_deref(), Some("1970-01-01T02:00:00Z"));
+}
+
+#[tokio::test]
+async fn start_tells_how_the_previous_run_ended() {
+    let store = new_store();
+    stop(&start(&store, 0).await, 1, false).await;
+    stop(&start(&store, 2).await, 3, true).await;
+    start(&store, 4).await;
+    let starts = start(&store, 5).await.starts().into_iter();
+    assert_eq!(
+        Vec::from_iter(starts.map(|start| (start.previous_run, start.lost_at_stop))),
+        [
+            (PreviousRun::Crashed, 0),
+            (PreviousRun::Failed, 3),
+            (PreviousRun::Stopped, 3),
+            (PreviousRun::Unknown, 0),
+        ]
+    );
+}
+
+#[tokio::test]
+async fn history_is_bounded_and_an_outage_of_many_routes_displaces_nothing() {
+    let store = new_store();
+    let unreadable = store.put(row_key(&ALARM_ROWS, 7), "damaged".into());
+    unreadable.await.unwrap().await.unwrap();
+    let stuck = |subject: String| alarm(AlarmCode::RouteStuck, &subject, "é".repeat(5000));
+    for run in 0..2 * MAX_STARTS as u64 {
+        let past = start(&store, run * HOUR).await;
+        for number in 0..10 {
+            raise(&past, &stuck(format!("{run}-{number}")), run * HOUR, None);
+        }
+        stop(&past, run * HOUR + 1, false).await;
+    }
+    let rows = rows(&store).await;
+    assert_eq!(rows.len(), MAX_ALARMS + MAX_STARTS);
+    assert!(rows.iter().all(|(_, value)| value.len() < 700));
+
+    let past = start(&store, 100 * HOUR).await;
+    let before = past.alarms();
+    assert_eq!(before[0].alarm.subject, "39-9");
+    for number in 0..200 {
+        raise(
+            &past,
+            &stuck(format!("r{number}")),
+            100 * HOUR,
+            Some("cloud"),
+        );
+    }
+    assert_eq!(past.alarms(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_changes_are_written_and_figures_at_most_once_a_minute() {
+    let store = new_store();
+    let past = start(&store, 0).await;
+    // Counts the writes of one alarm in an hour, whose message changes every second.
+    let count_writes = async |lost| {
+        let mut writes = 0;
+        for second in 0..HOUR {
+            let before = rows(&store).await;
+            let down = alarm(AlarmCode::BrokerDown, "cloud", format!("for {second} s"));
+            past.update(&down, || Impact { backlog: 0, lost });
+            sleep(Duration::from_secs(1)).await;
+            if rows(&store).await != before {
+                writes += 1;
+            }
+        }
+        writes
+    };
+    let checks = async {
+        assert_eq!(count_writes(0).await, 0);
+        raise(&past, &outage(), 0, None);
+        assert_eq!(count_writes(0).await, 1);
+        assert!((55..=60).contains(&count_writes(1).await));
+    };
+    tokio::select! {
+        () = checks => {}
+        () = past.save_changes() => {}
+    }
+}
