@@ -1,31 +1,11 @@
 // Browser test of the dashboard, in Chromium. Usage: dashboard.js URL TOKEN DEMO_URL
-// Prints each check that passed, and exits at the first failure. With WEIDA_SCREENSHOTS=DIR, it
-// also saves screenshots there.
+// Prints each check that passed, and exits at the first failure.
 "use strict";
 
 const assert = require("node:assert/strict");
-const { execFileSync } = require("node:child_process");
-const fs = require("node:fs");
-const { chromium } = require("playwright-core");
+const { TIMEOUT_MS, assertAccessible, assertNoOverflow, launch, passed, run, screenshot, screenshotDir } = require("./browser.js");
 
 const [base, token, demo] = process.argv.slice(2);
-const axe = fs.readFileSync(require.resolve("axe-core/axe.min.js"), "utf8");
-const browserPath = process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium || command -v chromium-browser || command -v google-chrome"], { encoding: "utf8" }).trim();
-const screenshotDir = process.env.WEIDA_SCREENSHOTS;
-const TIMEOUT_MS = 20_000;
-
-const passed = (label) => console.log(`passed: ${label}`);
-
-/** Runs the axe accessibility checks. */
-async function assertAccessible(page, label) {
-  const violations = await page.evaluate(`${axe}; axe.run().then((result) => result.violations.map((rule) => rule.id + ": " + rule.help + " " + rule.nodes.slice(0, 3).map((node) => node.html.slice(0, 200)).join(" | ")))`);
-  assert.deepEqual(violations, [], label);
-}
-
-async function assertNoOverflow(page, label) {
-  const overflow = await page.evaluate("document.documentElement.scrollWidth - innerWidth");
-  assert.ok(overflow <= 0, `${label} is ${overflow} px too wide`);
-}
 
 /** Opens a view by its keyboard shortcut, and waits for its data. */
 async function openView(page, key) {
@@ -60,24 +40,9 @@ async function assertUpdatesKeepFocus(page) {
 }
 
 async function main() {
-  // Block all other hosts, as on a machine without a network.
-  const args = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"];
-  const browser = await chromium.launch({ executablePath: browserPath, args });
-  const errors = [];
-  const open = async (theme, width, height, scale = 1) => {
-    const context = await browser.newContext({ viewport: { width, height }, colorScheme: theme, deviceScaleFactor: scale, reducedMotion: "reduce" });
-    const page = await context.newPage();
-    page.setDefaultTimeout(TIMEOUT_MS);
-    page.on("pageerror", (error) => errors.push(String(error)));
-    page.on("console", (message) => {
-      // The browser logs each error status. A 401 makes the page prompt for the token, and one
-      // check provokes a 400.
-      if (["error", "warning"].includes(message.type()) && !/status of 40[01]/.test(message.text())) errors.push(message.text());
-    });
-    page.on("request", (request) => {
-      if (!request.url().startsWith(`${base}/`) && !request.url().startsWith("data:")) errors.push(`external request: ${request.url()}`);
-    });
-    await page.goto(`${base}/`);
+  const { browser, errors, open: openSignedOut } = await launch(base);
+  const open = async (...screen) => {
+    const page = await openSignedOut(...screen);
     await page.getByLabel("Admin token").fill(token);
     await page.getByRole("button", { name: "Sign in" }).click();
     await page.locator("[data-route=commands]").waitFor();
@@ -85,6 +50,7 @@ async function main() {
   };
 
   const page = await open("light", 1280, 900);
+  assert.equal(await page.getByText("Read-only").count(), 0);
   passed("sign-in with a token");
 
   const api = async (path) => (await page.request.get(`${base}/api/v1/${path}`, { headers: { authorization: `Bearer ${token}` } })).json();
@@ -177,11 +143,7 @@ async function main() {
   await page.getByRole("link", { name: "Overview" }).click();
   passed("a test message is published, and its payload is shown as text");
 
-  const screenshot = async (name, target) => {
-    if (screenshotDir) await target.screenshot({ path: `${screenshotDir}/dashboard-${name}.png` });
-  };
   if (screenshotDir) {
-    fs.mkdirSync(screenshotDir, { recursive: true });
     await screenshot("light", page);
     await screenshot("dark", await open("dark", 1280, 900));
   }
@@ -328,7 +290,4 @@ async function main() {
   await browser.close();
 }
 
-main().catch((error) => {
-  console.error(error);
-  process.exit(1);
-});
+run(main);

@@ -1,11 +1,12 @@
 //! Tests the dashboard in a real browser: 200 routes, problems, live rates and drops, tap and
-//! publish, the absence of external requests, keyboard navigation, small screens and contrast. The
-//! checks are in `clients/dashboard.js`.
+//! publish, the absence of external requests, keyboard navigation, small screens, contrast and past
+//! outages. The checks are in `clients/dashboard.js` and `clients/dashboard-history.js`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use weida_testkit::{Gateway, Process, bin, free_port, mosquitto};
+use serde_json::Value;
+use weida_testkit::{Gateway, Process, TIMEOUT, bin, eventually_some, free_port, mosquitto};
 
 /// The browser renders in software, on a machine that may be busy with other tests.
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(450);
@@ -160,10 +161,6 @@ async fn add_sites(hub: &Gateway) -> Gateway {
     site
 }
 
-fn script() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/dashboard.js")
-}
-
 fn modules() -> PathBuf {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || PathBuf::from(std::env::var_os("HOME").expect("HOME is set")).join(".cache");
@@ -210,10 +207,66 @@ async fn the_dashboard_in_a_browser() {
     let _site = add_sites(&gateway).await;
     let demo = Gateway::quickstart(&["--demo"]).await;
 
+    let url = format!("http://127.0.0.1:{admin}");
+    run_in_browser("dashboard.js", &[&url, TOKEN, &demo.admin]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outage_is_on_the_overview_after_a_restart() {
+    let folder = tempfile::tempdir().unwrap();
+    let cloud = free_port();
+    let config = format!(
+        "gateway = {{ name = 'plant-7', data_dir = 'data' }}\nadmin.bind = '127.0.0.1:0'
+         [[listener]]\nname = 'devices'\nprotocol = 'mqtt'\nbind = '127.0.0.1:0'
+         auth = ['anonymous']
+         [[acl]]\nprincipals = ['anonymous']\npublish = ['#']
+         [[broker]]\nname = 'cloud'\nurl = 'mqtt://127.0.0.1:{cloud}'
+         [[route]]\nname = 'orders'\nfrom = {{ listener = 'devices', topic = 'orders' }}
+         to.broker = 'cloud'
+         [[route]]\nname = 'readings'\nfrom = {{ listener = 'devices', topic = 'readings' }}
+         to.broker = 'cloud'\ndelivery = 'at-most-once'\ntimeout = '1s'"
+    );
+    let builder = Gateway::builder_in(folder.path()).config(&config);
+    let mut gateway = builder.env("WEIDA_ALARM_TIMER", "3s").start().await;
+    wait_for_outage(&gateway, |outage| outage["count"] == 1).await;
+    let devices = gateway.port("devices").await.to_string();
+    let send = async |topic, qos, count| {
+        let arguments = ["-p", &devices, "-t", topic, "-m", "21.5", "-q", qos];
+        let publisher = Process::builder("mosquitto_pub").args(arguments);
+        let mut publisher = publisher.args(["--repeat", count]).spawn().await.unwrap();
+        assert!(publisher.wait(TIMEOUT).await.unwrap().unwrap().success());
+    };
+    send("readings", "0", "7").await;
+    wait_for_outage(&gateway, |outage| outage["lost"] == 7).await;
+    send("orders", "1", "12").await;
+    wait_for_outage(&gateway, |outage| outage["largest_backlog"] == 12).await;
+    let _cloud = mosquitto(folder.path(), cloud).await;
+    wait_for_outage(&gateway, |outage| outage["until"].is_string()).await;
+    gateway.stop().await;
+    gateway.restart().await;
+
+    let url = format!("http://{}", gateway.admin_address());
+    run_in_browser("dashboard-history.js", &[&url, "12", "7", "4"]).await;
+}
+
+/// Waits until the entry of the alarm `broker_down` meets a condition.
+async fn wait_for_outage(gateway: &Gateway, condition: fn(&Value) -> bool) {
+    let check = || async {
+        let status = gateway.get("status").await;
+        let mut entries = status["recent_alarms"].as_array().unwrap().iter();
+        let outage = entries.find(|entry| entry["alarm"]["code"] == "broker_down")?;
+        condition(outage).then_some(())
+    };
+    let holds = eventually_some(check, TIMEOUT).await;
+    assert!(holds.is_some(), "{}", gateway.get("status").await);
+}
+
+/// Runs a script of `clients`, and panics if one of its checks fails.
+async fn run_in_browser(script: &str, arguments: &[&str]) {
+    let clients = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
     let mut browser = Process::builder("node")
-        .arg(script())
-        .args([&format!("http://127.0.0.1:{admin}"), TOKEN])
-        .arg(&demo.admin)
+        .arg(clients.join(script))
+        .args(arguments)
         .env("NODE_PATH", modules())
         .spawn()
         .await

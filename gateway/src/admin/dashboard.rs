@@ -24,7 +24,7 @@ macro_rules! file {
     };
 }
 
-const FILES: [(&str, &str, &str); 15] = [
+const FILES: [(&str, &str, &str); 16] = [
     file!("/", "text/html; charset=utf-8", "index.html"),
     file!(
         "/dashboard/style.css",
@@ -40,6 +40,7 @@ const FILES: [(&str, &str, &str); 15] = [
     file!("/dashboard/widgets.js", SCRIPT, "widgets.js"),
     file!("/dashboard/flow.js", SCRIPT, "flow.js"),
     file!("/dashboard/problems.js", SCRIPT, "problems.js"),
+    file!("/dashboard/history.js", SCRIPT, "history.js"),
     file!("/dashboard/routes.js", SCRIPT, "routes.js"),
     file!("/dashboard/tap.js", SCRIPT, "tap.js"),
     file!("/dashboard/overview.js", SCRIPT, "overview.js"),

@@ -803,7 +803,7 @@ fn dashboard_files_are_complete_and_self_contained() {
             }
         }
     }
-    assert_eq!(paths.len(), 15, "{paths:?}");
+    assert_eq!(paths.len(), 16, "{paths:?}");
     let disabled = config::AdminConfig {
         dashboard: false,
         ..admin_config(None, false)

@@ -2,7 +2,8 @@
 
 import { request, forgetToken, hasToken, onTokenRequired } from "./api.js";
 import { patchChildren, h, plural, time } from "./dom.js";
-import { chartOptions, overview } from "./overview.js";
+import { chartOptions } from "./history.js";
+import { overview } from "./overview.js";
 import { problemCount } from "./problems.js";
 import { routeDetail, routeList } from "./routes.js";
 import { clearLists, loadDay, loadPart, refresh, setActiveLists, start, store } from "./store.js";
@@ -17,7 +18,7 @@ import {
   sessions,
   sites,
 } from "./views.js";
-import { details, resetSelection, selection, visible } from "./widgets.js";
+import { button, details, resetSelection, selection, visible } from "./widgets.js";
 
 const encode = encodeURIComponent;
 
@@ -162,6 +163,13 @@ function header() {
   ];
 }
 
+function readOnlyNotice() {
+  const { read_only: isReadOnly, anonymous } = store.status;
+  const cause = anonymous ? "you have no admin token" : "your role is “view”";
+  const help = button("enable-actions", null, "How to enable actions");
+  return isReadOnly ? [h("span", {}, h("b", {}, "Read-only"), `, because ${cause}.`), help] : [];
+}
+
 let frameRequest = 0;
 
 function draw() {
@@ -177,6 +185,7 @@ function draw() {
     const problems = problemCount();
     document.title = `${problems > 0 ? `(${problems}) ` : ""}${store.status.name} · weida gateway`;
     patchChildren($("header"), header());
+    patchChildren($("access"), readOnlyNotice());
     patchChildren(
       $("tabs"),
       availableViews().map((tab) =>
@@ -360,6 +369,24 @@ const ACTIONS = {
       ],
       [["", "Close", "main"]],
     ).then(() => null),
+  "enable-actions": () => {
+    const withoutToken = [
+      h("p", {}, "1. Create a token in the folder of the configuration file. The gateway must be able to read it."),
+      h("pre", { tabindex: "0" }, "openssl rand -hex 32 | install -m 640 /dev/stdin admin_token"),
+      h("p", {}, "2. Add it to the configuration, and reload the gateway."),
+      h("pre", { tabindex: "0" }, '[admin]\ntoken_file = "admin_token"'),
+      h("p", {}, "3. Enter the token when this page asks for it."),
+    ];
+    const withToken = h("p", {}, "Sign in with a token or certificate of the role “operate” or “admin”.");
+    return dialog(
+      "Enable actions",
+      [
+        h("p", {}, "Pausing routes, replaying dead letters and seeing payloads need a token."),
+        store.status.anonymous ? withoutToken : withToken,
+      ],
+      [["", "Close", "main"]],
+    ).then(() => null);
+  },
   help: () => {
     const keys = [
       ...availableViews().map((view, index) => [String(index + 1), view.title]),

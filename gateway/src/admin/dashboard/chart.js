@@ -1,18 +1,35 @@
-// SVG charts: a mirrored area chart of received and delivered traffic, sparklines and stacked bars.
+// SVG charts: area charts over time, sparklines and stacked bars.
 
-import { h, s, rate, bytes, humanize } from "./dom.js";
-import { protocolClass } from "./store.js";
+import { h, s, compact, duration, humanize } from "./dom.js";
+import { addSeries, protocolClass, sum } from "./store.js";
 
-const sum = (numbers) => numbers.reduce((all, number) => all + number, 0);
+/** The ways to combine several points into one. */
+const COMBINE = {
+  mean: (values) => sum(values) / values.length,
+  max: (values) => Math.max(...values),
+  sum,
+};
 
-/** Averages groups of `size` points. Groups are aligned to fixed times to avoid flicker. */
-function downsample(values, size, sampleCount) {
+/** Combines groups of `size` points. Groups are aligned to fixed times to avoid flicker. */
+function downsample(values, size, sampleCount, combine = "mean") {
   if (size <= 1) return values;
   const first = (size - ((sampleCount - values.length) % size)) % size;
   const groups = first > 0 ? [values.slice(0, first)] : [];
   for (let index = first; index < values.length; index += size)
     groups.push(values.slice(index, index + size));
-  return groups.map((group) => sum(group) / group.length);
+  return groups.map(COMBINE[combine]);
+}
+
+/**
+ * Returns the highest value that the axis must show. That is the maximum, unless a few points are
+ * so far above the rest that they would flatten it, as when a backlog drains.
+ */
+export function scaleTop(values) {
+  const sorted = values.filter((value) => value > 0).sort((a, b) => b - a);
+  const few = Math.min(Math.max(3, Math.ceil(sorted.length / 20)), Math.floor((sorted.length - 1) / 2));
+  const highest = sorted[0] ?? 0;
+  const usual = sorted[few] ?? 0;
+  return highest > 4 * usual ? 2 * usual : highest;
 }
 
 /** Rounds up to a round number for the axis. */
@@ -27,9 +44,9 @@ function niceCeiling(value) {
 /** Draws a small line chart without axes. */
 export function sparkline(values, sampleCount, kind = "") {
   const samples = downsample(values, Math.ceil(values.length / 90), sampleCount);
-  const max = Math.max(...samples, 0.001);
+  const max = Math.max(scaleTop(samples), 0.001);
   const point = (value, index) =>
-    `${((index / Math.max(1, samples.length - 1)) * 100).toFixed(2)} ${(23 - (value / max) * 21).toFixed(2)}`;
+    `${((index / Math.max(1, samples.length - 1)) * 100).toFixed(2)} ${(23 - Math.min(1, value / max) * 21).toFixed(2)}`;
   const line = samples.length > 1 ? samples.map(point).join("L") : "0 23L100 23";
   return s(
     "svg",
@@ -45,65 +62,73 @@ export function sparkline(values, sampleCount, kind = "") {
 }
 
 /** Returns the number of points on the time axis, which grows with the available history. */
-export const chartPoints = (series, isDay) => {
-  const longest = Math.max(0, ...series.map(({ values }) => values.length));
-  return (isDay ? [60, 360, 1440] : [120, 360, 900]).find((points) => points >= longest) ?? longest;
-};
+export const chartPoints = (available, isDay) =>
+  (isDay ? [60, 360, 1440] : [120, 360, 900]).find((points) => points >= available) ?? available;
 
-/** Draws stacked areas, with the `up` series above the axis and the `down` series below it. */
-export function mirroredChart({
-  up,
-  down,
+/**
+ * Draws stacked areas. Each of the `sides` is `{title, series}`, and a second one is drawn below the
+ * axis. A peak above the scale is cut off, and labeled with its value.
+ */
+export function areaChart({
+  sides,
   width,
   height,
   sampleCount,
   unit,
-  isBytes,
   step,
   points,
   label,
+  format = compact,
+  combine = "mean",
 }) {
   const [left, right, bottom] = [3.6 * unit, 0.3 * unit, 1.5 * unit];
   const size = Math.ceil(points / Math.max(30, Math.floor((width - left) / 2)));
-  const reduce = (series) =>
-    series.map((entry) => ({ ...entry, values: downsample(entry.values, size, sampleCount) }));
-  const sides = [reduce(up), reduce(down)];
   const length = Math.ceil(points / size);
-  const tops = sides.map((series) => {
-    const totals = Array.from({ length }, (_, index) =>
-      sum(series.map(({ values }) => values[values.length - length + index] ?? 0)),
-    );
-    return Math.max(0, ...totals);
-  });
-  // Headroom for the labels inside the chart.
-  const top = niceCeiling(Math.max(...tops) * 1.3);
-  const middle = (height - bottom) / 2;
-  const x = (index) => left + ((width - left - right) * index) / Math.max(1, length - 1);
-  const y = (value, side) => middle + (side === 0 ? -1 : 1) * (value / top) * (middle - 0.6 * unit);
-  const areas = sides.flatMap((series, side) => {
-    const base = Array(length).fill(0);
+  // Each layer of a stack includes those below it.
+  const stacks = sides.map(({ series }) => {
+    let top = Array(length).fill(0);
     return series.map(({ name, values }) => {
-      const under = base
-        .map((value, index) => `${x(index).toFixed(1)} ${y(value, side).toFixed(1)}`)
-        .reverse();
-      for (let index = 0; index < length; index += 1)
-        base[index] += values[values.length - length + index] ?? 0;
-      const over = base.map(
-        (value, index) => `${x(index).toFixed(1)} ${y(value, side).toFixed(1)}`,
-      );
-      return s("path", {
-        class: `area ${protocolClass(name)}`,
-        "data-key": `${side} ${name}`,
-        d: `M${over.join("L")}L${under.join("L")}Z`,
-      });
+      const base = top;
+      top = addSeries(base, downsample(values, size, sampleCount, combine).slice(-length));
+      return { name, base, top };
     });
   });
-  const format = (value) => (isBytes ? bytes(value) : rate(value));
-  const ticks = [
-    [top, 0],
-    [0, 0],
-    [top, 1],
-  ].flatMap(([value, side]) => {
+  const totals = stacks.map((layers) => layers.at(-1)?.top ?? []);
+  // Headroom for the labels inside the chart. On the axis of a count, one message must look small.
+  const least = combine === "mean" ? 0 : 10;
+  const top = niceCeiling(Math.max(least, Math.max(...totals.map(scaleTop)) * 1.3));
+  const axis = (height - bottom) / sides.length;
+  const x = (index) => left + ((width - left - right) * index) / length;
+  const y = (value, side) =>
+    axis + (side === 0 ? -1 : 1) * Math.min(1, value / top) * (axis - 0.6 * unit);
+  const corners = (values, side) =>
+    values.flatMap((value, index) =>
+      [index, index + 1].map((edge) => `${x(edge).toFixed(1)} ${y(value, side).toFixed(1)}`),
+    );
+  const areas = stacks.flatMap((layers, side) =>
+    layers.map((layer) =>
+      s("path", {
+        class: `area ${protocolClass(layer.name)}`,
+        "data-key": `${side} ${layer.name}`,
+        d: `M${[...corners(layer.top, side), ...corners(layer.base, side).reverse()].join("L")}Z`,
+      }),
+    ),
+  );
+  const peaks = totals.map((values, side) => {
+    const peak = Math.max(0, ...values);
+    if (peak <= top) return null;
+    const index = values.indexOf(peak);
+    // The label stays clear of the side's title, and within the chart.
+    const isLeft = index > length * 0.6;
+    const place = {
+      x: isLeft ? x(index) - 0.3 * unit : Math.max(x(index + 1) + 0.3 * unit, left + 5.5 * unit),
+      y: y(top, side) + (side === 0 ? 0.9 : -0.3) * unit,
+      "text-anchor": isLeft ? "end" : "start",
+    };
+    return s("text", { class: "peak", ...place }, `peak ${format(peak)}`);
+  });
+  const levels = [[0, 0], ...sides.map((_, side) => [top, side])];
+  const ticks = levels.flatMap(([value, side]) => {
     const level = y(value, side);
     return [
       s("path", {
@@ -117,9 +142,16 @@ export function mirroredChart({
       ),
     ];
   });
+  const titles = sides.map(({ title }, side) =>
+    s(
+      "text",
+      { class: "side", x: left + 0.5 * unit, y: side === 0 ? 1.5 * unit : height - bottom - 0.9 * unit },
+      combine === "sum" ? `per ${duration(size * step)}` : (title ?? ""),
+    ),
+  );
   const span = points * step;
   const times = (
-    width < 28 * unit ? [0, 1] : span % 180 === 0 ? [0, 1 / 3, 2 / 3, 1] : [0, 0.5, 1]
+    width < 20 * unit ? [0, 1] : span % 180 === 0 ? [0, 1 / 3, 2 / 3, 1] : [0, 0.5, 1]
   ).map((share) => {
     const ago = Math.round((span * (1 - share)) / 60);
     const text =
@@ -142,12 +174,8 @@ export function mirroredChart({
     ticks,
     areas,
     times,
-    s("text", { class: "side", x: left + 0.5 * unit, y: 1.5 * unit }, "received"),
-    s(
-      "text",
-      { class: "side", x: left + 0.5 * unit, y: height - bottom - 0.8 * unit },
-      "delivered",
-    ),
+    titles,
+    peaks,
   );
 }
 

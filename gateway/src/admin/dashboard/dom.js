@@ -133,4 +133,18 @@ export function time(seconds) {
   return `${Math.round(seconds / 86_400)} days`;
 }
 
+/** Formats a duration with its two largest units, as in `2 h 5 min`. */
+export function duration(seconds) {
+  const parts = [
+    [seconds / 86_400, "d"],
+    [(seconds / 3600) % 24, "h"],
+    [(seconds / 60) % 60, "min"],
+    [seconds % 60, "s"],
+  ];
+  const first = parts.findIndex(([value]) => value >= 1);
+  if (first < 0) return "0 s";
+  const shown = parts.slice(first, first + 2).filter(([value]) => value >= 1);
+  return shown.map(([value, name]) => `${Math.floor(value)} ${name}`).join(" ");
+}
+
 export const humanize = (text) => String(text ?? "").replaceAll("_", " ");

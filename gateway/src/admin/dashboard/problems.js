@@ -16,7 +16,7 @@ export function routeProblem(route) {
 }
 
 /** The icon and the rank of each severity. A wait without an alarm ranks by `SEVERITY`. */
-const ALARM_LOOKS = { critical: ["failing", 9], warning: ["warning", 8], info: ["idle", 0] };
+export const ALARM_LOOKS = { critical: ["failing", 9], warning: ["warning", 8], info: ["idle", 0] };
 
 /** Shows the parts of `text` that are in backticks as code. */
 export const withCode = (text) =>

@@ -1,12 +1,12 @@
 // The table of all routes, and the page of one route.
 
-import { chartPoints, mirroredChart } from "./chart.js";
 import { h, bytes, compact, count, fullness, humanize, rate, time } from "./dom.js";
 import { routeDiagram, routeEnd, selectRoutes } from "./flow.js";
+import { chartsPanel, historyPanel } from "./history.js";
 import { routeProblem, routeRemedies } from "./problems.js";
-import { condition, droppedTotal, fillLevel, isProblem, routes, store, unmatchedHint } from "./store.js";
+import { condition, fillLevel, isProblem, lostTotal, routes, unmatchedHint } from "./store.js";
 import { tapPanel, testPanel } from "./tap.js";
-import { button, code, details, empty, panel, routeLink, stateLabel, table } from "./widgets.js";
+import { button, card, code, details, empty, panel, routeLink, stateLabel, table } from "./widgets.js";
 
 const pending = (route) => route.in_flight + route.queued;
 const loss = (messages) => h("span", { class: messages > 0 ? "bad" : null }, compact(messages));
@@ -29,7 +29,7 @@ export function routeList() {
         ["Received", (route) => compact(route.received), "number"],
         ["Delivered", (route) => compact(route.delivered), "number"],
         ["Filtered", (route) => compact(route.filtered), "number"],
-        ["Dropped", (route) => loss(droppedTotal(route)), "number"],
+        ["Lost", (route) => loss(lostTotal(route)), "number"],
         ["Dead-lettered", (route) => loss(route.dead_lettered), "number"],
         ["Queued", (route) => compact(route.queued), "number"],
         ["p99 latency", (route) => time(route.latency_p99_seconds), "number"],
@@ -72,6 +72,19 @@ function definition({ name, from, when, split, report, transform, to, ...rest })
   return panel("Definition", null, h("pre", { tabindex: "0" }, lines.join("\n")));
 }
 
+function backlogCards(route) {
+  const waiting = pending(route);
+  return h(
+    "dl",
+    { class: "cards" },
+    card("Backlog", compact(waiting), "", `${count(route.in_flight)} in flight`),
+    card("Oldest message", waiting > 0 ? time(route.oldest_age_seconds) : "none"),
+    card("Spooled to disk", bytes(route.spooled_bytes)),
+    route.lag != null && card("Lag at the source", compact(route.lag)),
+    card("Lost since startup", compact(lostTotal(route))),
+  );
+}
+
 function summary(route) {
   const { name, last_error: error } = route;
   const toggle =
@@ -106,6 +119,7 @@ function summary(route) {
     ),
     reason && !error?.message.includes(reason) && h("p", { class: "reason" }, reason, since),
     route.unmatched && h("p", { class: "reason" }, "This route ", unmatchedHint(route)),
+    route.state !== "disabled" && backlogCards(route),
     routeDiagram([route]),
     h(
       "dl",
@@ -117,49 +131,27 @@ function summary(route) {
   );
 }
 
-function traffic(route, width, unit) {
-  const track = store.histories.get(route.name);
-  const [up, down] = ["received", "delivered"].map((name) => [
-    { name, values: track?.[name] ?? [] },
-  ]);
-  const label = `Messages per second: ${rate(route.received_per_second)} received, ${rate(route.delivered_per_second)} delivered`;
-  const chart = {
-    up,
-    down,
-    width: width - 2 * unit,
-    height: 11 * unit,
-    sampleCount: store.sampleCount,
-    unit,
-    isBytes: false,
-    step: 1,
-    points: chartPoints(up, false),
-    label,
-  };
+function totals(route) {
   return panel(
-    "Traffic",
-    h("small", {}, "messages per second, and totals since startup"),
-    mirroredChart(chart),
+    "Totals",
+    h("small", {}, "since startup"),
     details([
       ["Received", count(route.received)],
       ["Delivered", count(route.delivered)],
       ["Filtered", count(route.filtered)],
-      ...Object.entries(route.dropped).map(([cause, messages]) => [
-        `Dropped: ${humanize(cause)}`,
+      ...Object.entries(route.lost).map(([cause, messages]) => [
+        `Lost: ${humanize(cause)}`,
         loss(messages),
       ]),
       ["Dead-lettered", loss(route.dead_lettered)],
-      ["Expired", count(route.expired)],
       ["Requeued", count(route.requeued)],
       ["Queued", count(route.queued)],
       ["In flight", count(route.in_flight)],
-      ...(route.lag == null ? [] : [["Lag at the source", count(route.lag)]]),
       ["Unaccounted", count(route.difference)],
       ["Possible duplicates", count(route.duplicates_possible)],
       ["Unconfirmed", count(route.indeterminate)],
       ["p50 latency", time(route.latency_p50_seconds)],
       ["p99 latency", time(route.latency_p99_seconds)],
-      ["Oldest message", pending(route) > 0 ? time(route.oldest_age_seconds) : "none"],
-      ["Spooled to disk", bytes(route.spooled_bytes)],
       ...[
         ["Store", route.spooled_bytes > 0 && fillLevel("store")],
         ["Dead-letter queue", fillLevel("dead_letters", route.name)],
@@ -205,13 +197,15 @@ export function routeDetail(name, width, unit) {
   if (route.state === "disabled") return [summary(route), definition(route.definition)];
   return [
     summary(route),
+    chartsPanel(width, unit, route),
     h(
       "div",
       { class: "columns", "data-key": `tools ${name}` },
       tapPanel(name),
       h("div", { class: "stack" }, definition(route.definition), testPanel(name)),
     ),
-    traffic(route, width, unit),
+    totals(route),
+    historyPanel(route),
     route.copies_dropped.length > 0 && undelivered(route.copies_dropped),
   ];
 }

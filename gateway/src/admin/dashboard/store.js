@@ -3,7 +3,7 @@
 
 import { request, streamEvents } from "./api.js";
 
-const SERIES = ["received", "delivered", "dropped", "received_bytes", "delivered_bytes"];
+const SERIES = ["received", "delivered", "dropped", "received_bytes", "delivered_bytes", "backlog"];
 const MAX_POINTS = 900;
 const POLL_INTERVAL_MS = 2000;
 /** How long a poll without a response holds back the next one. */
@@ -14,7 +14,8 @@ const PART_SIZE = 500;
 export const store = {
   status: null,
   topology: { nodes: [], edges: [] },
-  /** The traffic series of each route by name, with the newest point last. */
+  /** The traffic series of each route by name, and under `null` of all other parts. The newest
+   * point is last. */
   histories: new Map(),
   /** Number of samples received. Anchors the downsampling groups, so that charts scroll smoothly. */
   sampleCount: 0,
@@ -41,17 +42,10 @@ function addRates(rates) {
     if (!store.histories.has(sample.route)) store.histories.set(sample.route, emptyHistory());
     const track = store.histories.get(sample.route);
     for (const name of SERIES) {
-      track[name].push(
-        sample[
-          name
-            .replace("_bytes", "_bytes_per_second")
-            .replace(/^(received|delivered|dropped)$/, "$1_per_second")
-        ] ?? 0,
-      );
+      track[name].push(sample[`${name}_per_second`] ?? sample[name]);
       if (track[name].length > MAX_POINTS) track[name].shift();
     }
-    for (const [cause, messages] of Object.entries(sample.lost ?? {}))
-      track.lost.push({ ago: 0, cause, messages });
+    track.lost.push(...sample.lost);
   }
 }
 
@@ -206,7 +200,14 @@ export function protocolClass(id) {
 export const routes = () => store.status?.routes ?? [];
 export const findNode = (id) => nodesById.get(id);
 export const sum = (numbers) => numbers.reduce((all, number) => all + number, 0);
-export const droppedTotal = (route) => sum(Object.values(route.dropped));
+export const lostTotal = (route) => sum(Object.values(route.lost));
+
+/** Adds two series. They can differ in length, and are aligned at their newest point. */
+export function addSeries(first, second) {
+  const length = Math.max(first.length, second.length);
+  const at = (values, index) => values[index - length + values.length] ?? 0;
+  return Array.from({ length }, (_, index) => at(first, index) + at(second, index));
+}
 
 /** Ranks the conditions that are problems. */
 export const SEVERITY = { broken: 5, retrying: 4, failing: 3, blocked: 2, dropping: 1 };
@@ -238,18 +239,7 @@ export function ratesByProtocol(histories, name) {
   for (const edge of outerRoutes(end).flatMap((route) => route.edge ?? [])) {
     const points = histories.get(edge.route)?.[name] ?? [];
     const protocol = findNode(edge[end])?.protocol ?? "weida";
-    const totals = all.get(protocol) ?? [];
-    // Series can differ in length, so align them at their newest point.
-    const length = Math.max(totals.length, points.length);
-    all.set(
-      protocol,
-      Array.from(
-        { length },
-        (_, index) =>
-          (totals[index - length + totals.length] ?? 0) +
-          (points[index - length + points.length] ?? 0),
-      ),
-    );
+    all.set(protocol, addSeries(all.get(protocol) ?? [], points));
   }
   return [...all].sort().map(([protocol, values]) => ({ name: protocol, values }));
 }

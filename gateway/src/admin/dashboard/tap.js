@@ -2,7 +2,7 @@
 
 import { openStream, readLines, request } from "./api.js";
 import { h, bytes, humanize, plural, time } from "./dom.js";
-import { button, clientId, code, details, empty, panel, visible } from "./widgets.js";
+import { button, clientId, code, details, empty, panel, unlessReadOnly, visible } from "./widgets.js";
 
 /** The number of tapped messages that the page keeps. */
 const MAX_RECORDS = 50;
@@ -223,8 +223,9 @@ export function tapPanel(name) {
       "aria-label": "Topic filter",
       placeholder: "Topic filter (optional)",
       disabled: isOpen,
+      ...unlessReadOnly(),
     }),
-    h("button", { class: isOpen ? null : "main" }, isOpen ? "Stop tap" : "Start tap"),
+    h("button", { class: isOpen ? null : "main", ...unlessReadOnly() }, isOpen ? "Stop tap" : "Start tap"),
   );
   const records = [...tap.records].reverse().map(([key, record]) => recordView(key, record));
   const hint = isOpen
@@ -265,7 +266,7 @@ export function testPanel(name) {
     h(
       "p",
       { class: "choices" },
-      h("button", { class: "main", disabled: Boolean(test.isPending) }, "Try"),
+      h("button", { class: "main", disabled: Boolean(test.isPending), ...unlessReadOnly() }, "Try"),
       button("publish", name, "Publish", { disabled: Boolean(test.isPending) }),
       h("small", {}, "Try sends nothing. Publish delivers a real message."),
     ),

@@ -22,8 +22,18 @@ export function resetSelection() {
 export const routeUrl = (name) => `#routes/${encodeURIComponent(name)}`;
 export const routeLink = (name) => h("a", { href: routeUrl(name) }, name);
 
-export const button = (action, name, text, extra = {}) =>
-  h("button", { type: "button", "data-action": action, "data-name": name, ...extra }, text);
+/** Returns the attributes that disable a control while the dashboard is read-only. */
+export const unlessReadOnly = () =>
+  store.status.read_only ? { disabled: true, title: "The dashboard is read-only" } : {};
+
+/** The actions that change only the page. All others need the role `operate`. */
+const VIEW_ACTIONS = ["select", "page", "part", "choose", "enable-actions"];
+
+export function button(action, name, text, extra = {}) {
+  const access = VIEW_ACTIONS.includes(action) ? {} : unlessReadOnly();
+  const attributes = { type: "button", "data-action": action, "data-name": name };
+  return h("button", { ...attributes, ...extra, ...access }, text);
+}
 
 /** Draws a button that sets `selection[name]`. */
 export const selectButton = (name, value, text) =>
@@ -39,6 +49,22 @@ export const panel = (title, controls, ...content) =>
     { class: "panel", "data-key": title },
     h("header", {}, h("h2", {}, title), controls),
     content,
+  );
+
+/** Draws a figure for a list of the class `cards`. `line` is a sparkline or a meter. */
+export const card = (name, value, unit, detail, line) =>
+  h(
+    "div",
+    { class: "card", "data-key": name },
+    h("dt", {}, name),
+    h(
+      "dd",
+      {},
+      h("b", {}, value),
+      unit && h("span", {}, ` ${unit}`),
+      detail && h("small", {}, detail),
+      line,
+    ),
   );
 
 export const empty = (...text) => h("p", { class: "empty" }, text);
