@@ -29,6 +29,8 @@ pub(crate) enum Unfollowed {
     Downgrade,
     #[error("the gateway follows at most {MAX_REDIRECTS} redirects")]
     TooMany,
+    #[error("the route was paused")]
+    Paused,
 }
 
 /// The reason why a request has no response.
@@ -63,7 +65,7 @@ pub(crate) struct Redirects(Mutex<VecDeque<Arc<Client>>>);
 
 impl Redirects {
     /// Follows the redirects from the `response` that `client` has received for `request`. If one cannot
-    /// be followed, returns that one.
+    /// be followed, or the route `is_paused` by then, returns that one.
     ///
     /// # Errors
     /// Fails if a request gets no response, unless it is to another origin that cannot be reached.
@@ -74,6 +76,7 @@ impl Redirects {
         mut response: Response,
         path: RoutePath<'_>,
         limit: BodyLimit,
+        is_paused: impl Fn() -> bool,
     ) -> Result<Response, Unanswered> {
         let mut origin = client.url.clone();
         let mut trust = client.trust;
@@ -81,6 +84,8 @@ impl Redirects {
         while let Some(redirect) = Redirect::read(&response.head, &origin, request.uri()) {
             let allowed = if followed == MAX_REDIRECTS {
                 Err(Unfollowed::TooMany)
+            } else if is_paused() {
+                Err(Unfollowed::Paused)
             } else {
                 check(
                     request.method(),

@@ -36,6 +36,19 @@ async fn post_follows_only_redirects_that_keep_the_method_and_origin() {
 }
 
 #[tokio::test]
+async fn paused_route_follows_no_redirect() {
+    let mut hook = Webhook::start("path = '/old'").await;
+    hook.send("t", &["1"]).await;
+    let request = hook.expect("1").await;
+    let route = hook.table.route("r");
+    route.set_paused(true);
+    request.respond("307\r\nlocation: /new");
+    assert!(eventually(|| route.counters().in_flight == 0, TIMEOUT).await);
+    route.set_paused(false);
+    assert_eq!(hook.expect("1").await.line, "POST /old HTTP/1.1");
+}
+
+#[tokio::test]
 async fn get_follows_five_redirects_of_any_kind() {
     let mut hook = Webhook::with_broker("url = 'http://ADDRESS'\ntoken = 't0k'", GET).await;
     hook.send("t", &["1"]).await;

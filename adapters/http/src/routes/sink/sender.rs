@@ -403,11 +403,10 @@ impl Sender {
         let client = &self.client;
         let result = match client.send(encode()?, path, limit).await {
             Ok(response) if response.head.status.is_redirection() => {
-                Box::pin(
-                    self.redirects
-                        .follow(client, encode()?, response, path, limit),
-                )
-                .await
+                let is_paused = || self.completer.is_paused();
+                let redirects = &self.redirects;
+                Box::pin(redirects.follow(client, encode()?, response, path, limit, is_paused))
+                    .await
             }
             result => result.map_err(Unanswered::Server),
         };
