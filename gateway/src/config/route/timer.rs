@@ -21,6 +21,7 @@ pub(super) fn source_caps(period: Duration) -> SourceCaps {
     let mut caps = SourceCaps::new(&WEIDA);
     caps.origin.flow = Flow::Ticks(period);
     caps.origin.can_retain_undeliverable = false;
-    caps.origin.buffer = (16, 1 << 20);
+    // Ticks are small, but each part of a split one needs its own place, even while others are slow.
+    caps.origin.buffer.1 = 1 << 20;
     caps
 }

@@ -261,8 +261,26 @@ async fn unordered_calls_of_one_topic_run_side_by_side() {
     for id in 1..=3 {
         device.send(&publish("in", id, b"x")).await;
     }
+    expect_open_calls(&silent, 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_devices_do_not_hold_up_the_later_parts_of_a_tick() {
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let devices = Vec::from_iter(0..24);
+    let routes = format!(
+        "[[broker]]\nname = 'web'\nurl = 'http://{}'\nhttp.request_timeout = '1h'
+        [[route]]\nname = 'polls'\nfrom = {{ every = '1s' }}\nto = {{ broker = 'web' }}
+        split = '{devices:?}'",
+        silent.local_addr().unwrap()
+    );
+    let _gateway = Gateway::run(&base_config(&routes)).await;
+    expect_open_calls(&silent, devices.len()).await;
+}
+
+async fn expect_open_calls(silent: &tokio::net::TcpListener, count: usize) {
     let mut calls = Vec::new();
-    while calls.len() < 3 {
+    while calls.len() < count {
         let (stream, _) = timeout(TIMEOUT, silent.accept()).await.unwrap().unwrap();
         // The first connection only tests whether the server is there.
         if timeout(TIMEOUT, stream.peek(&mut [0]))
