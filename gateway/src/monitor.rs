@@ -476,8 +476,6 @@ pub struct Totals {
     pub not_forwarded: u64,
     /// Messages that were dropped.
     pub dropped: u64,
-    /// Messages that have no outcome yet and are not safe in the spool.
-    pub unsettled: u64,
     /// Messages returned to a source that will redeliver them.
     pub requeued: u64,
     /// Messages that wait in the spool.
@@ -493,7 +491,6 @@ impl Totals {
         self.dropped += counters.dropped.total();
         // A message that has been written to the spool is safe, even if it is also in memory.
         let unsettled = route.engine().unfinished() as u64;
-        self.unsettled += unsettled;
         self.spooled += (counters.in_flight + counters.queued).saturating_sub(unsettled);
         self.requeued += counters.requeued;
     }

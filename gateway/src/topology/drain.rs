@@ -86,7 +86,7 @@ pub struct DrainReport {
     pub requeued: u64,
     /// Messages dropped since startup.
     pub dropped: u64,
-    /// Messages that were unfinished when the routes closed.
+    /// Messages that were requeued or dropped when the routes closed.
     pub unsettled: u64,
     /// Unfinished messages that are lost, because no source will redeliver them and they are not in
     /// the spool.
@@ -214,13 +214,14 @@ impl Shutdown {
             self.run_stage(stage, deadline, abort).await;
         }
         let totals = self.state.totals();
+        let requeued = totals.requeued.saturating_sub(self.before_close.requeued);
         DrainReport {
             delivered: totals.delivered,
             settled: totals.delivered + totals.not_forwarded,
             spooled: totals.spooled,
-            requeued: totals.requeued.saturating_sub(self.before_close.requeued),
+            requeued,
             dropped: totals.dropped,
-            unsettled: self.before_close.unsettled,
+            unsettled: requeued + totals.dropped.saturating_sub(self.before_close.dropped),
             lost: self.routes.abandoned() - lost_before,
             tasks_aborted: self.tasks_aborted,
             took: start.elapsed(),
