@@ -186,6 +186,11 @@ impl RouteCore {
         if !self.is_expired(&self.entries[index], now) {
             return false;
         }
+        // At the reader of a path, the next tick may already wait behind this one. It must not
+        // inherit a backoff that has no upper limit.
+        if self.settings.is_tick(&self.entries[index].envelope) {
+            self.end_backoff(self.entries[index].key);
+        }
         self.dequeue(index, now);
         let envelope = &self.entries[index].envelope;
         // The gateway has chosen this deadline, because the sender accepts a loss.

@@ -61,6 +61,19 @@ async fn retries_of_a_failed_tick_thin_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn tick_that_arrives_before_the_last_has_expired_starts_without_its_backoff() {
+    let mut route = hourly_poll();
+    let start = Instant::now();
+    route.send("poll", [1]);
+    while let [call] = &*route.take_within(1100 * SECOND).await {
+        route.sink.complete([(call.id, Outcome::Uncertain)]);
+    }
+    route.send("poll", [2]);
+    assert_eq!(numbers(&route.take_within(3600 * SECOND).await), [2]);
+    assert_eq!(start.elapsed().as_secs(), 3600);
+}
+
+#[tokio::test(start_paused = true)]
 async fn failed_or_open_part_of_a_tick_holds_up_only_its_own_successor() {
     let mut route = hourly_poll();
     route.engine.set_filter(Arc::new(ThreeParts));
