@@ -20,14 +20,11 @@ use crate::reset::ResetKey;
 
 mod events;
 mod files;
-#[cfg(feature = "generate")]
 mod generate;
-#[cfg(feature = "generate")]
 mod key_file;
 mod pem;
 mod source;
 #[cfg(test)]
-#[cfg(feature = "generate")]
 mod tests;
 
 pub use events::{IdentityEvent, IdentityEvents};
@@ -109,13 +106,11 @@ impl From<PathBuf> for Pem {
 /// not change when the certificate is renewed with the same key.
 ///
 /// ```
-/// # #[cfg(feature = "generate")] {
 /// use weida::Identity;
 ///
 /// let identity = Identity::generate()?;
 /// let restored = Identity::from_pem(identity.to_pem()?, identity.to_pem()?);
 /// assert_eq!(identity.fingerprint()?, restored.fingerprint()?);
-/// # }
 /// # Ok::<(), weida::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -135,7 +130,6 @@ impl Identity {
     /// # Errors
     ///
     /// Returns [`Error::Tls`] if key generation or signing fails.
-    #[cfg(feature = "generate")]
     pub fn generate() -> Result<Self> {
         generate::self_signed(Vec::new())
     }
@@ -146,7 +140,6 @@ impl Identity {
     /// # Errors
     ///
     /// Returns [`Error::Tls`] if a name is invalid or signing fails.
-    #[cfg(feature = "generate")]
     pub fn generate_for(names: impl IntoIterator<Item = impl Into<String>>) -> Result<Self> {
         generate::self_signed(names.into_iter().map(Into::into).collect())
     }
@@ -168,7 +161,6 @@ impl Identity {
     /// Returns [`Error::Io`] or [`Error::PemFile`] if the file cannot be created or read, and
     /// [`Error::Tls`] if it is not a valid identity or other users have access to it.
     /// An existing file is never replaced.
-    #[cfg(feature = "generate")]
     pub fn load_or_create(path: impl AsRef<std::path::Path>) -> Result<Self> {
         key_file::load_or_create(path.as_ref())
     }
@@ -269,9 +261,9 @@ impl Identity {
         let chain = self.load_chain()?;
         let fingerprint = leaf_fingerprint(&chain[0])?;
         let key = SecretKey(self.load_key()?);
-        let signer = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key.0).map_err(|_| {
-            let text = "unsupported private key; use ECDSA (a named curve: P-256, P-384 or P-521), \
-                        Ed25519 or RSA (2048 to 8192 bits)";
+        let signer = crate::crypto::provider::sign::any_supported_type(&key.0).map_err(|_| {
+            let text = "unsupported private key; use ECDSA (a named curve: P-256 or P-384), \
+                        Ed25519 or RSA (2048 to 4096 bits)";
             Error::Tls(text.into())
         })?;
         let certified = CertifiedKey::new(chain, signer);

@@ -99,8 +99,10 @@
 //!
 //! | Feature | Adds |
 //! | --- | --- |
-//! | `generate` (default) | `Identity::generate` and `Identity::load_or_create` |
-//! | `cli` (default) | The `weida` command. A library needs no more than `generate`. |
+//! | `aws-lc-rs` (default) | TLS with `aws-lc-rs`, which offers post-quantum key exchange |
+//! | `ring` | TLS with `ring`, unless `aws-lc-rs` is enabled too. One of the two is required. |
+//! | `generate` | The same as `ring`, for manifests that were written for the published crate |
+//! | `cli` (default) | The `weida` command, which a library does not need |
 //! | `tower` | The module `service` |
 //! | `blocking` | The module `blocking`, with synchronous endpoints |
 //! | `serde` | `Serialize` and `Deserialize` for [`Fingerprint`] |
@@ -130,6 +132,7 @@ mod budget;
 mod config;
 mod connection;
 mod credit;
+mod crypto;
 mod cursor;
 mod cursor_set;
 mod dial;

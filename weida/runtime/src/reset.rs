@@ -9,10 +9,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use aws_lc_rs::hmac;
 use parking_lot::Mutex;
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{ConnectionId, ConnectionIdGenerator};
+
+use crate::crypto::primitives::hmac;
 
 /// The HMAC-SHA-256 key for the reset tokens of one identity at one address.
 ///

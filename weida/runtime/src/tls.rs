@@ -1,9 +1,9 @@
 //! TLS configuration for clients and bindings, and extraction of the [`PeerIdentity`] from a
 //! handshake.
 //!
-//! Every connection performs a full TLS 1.3 handshake with the `aws-lc-rs` provider. The
-//! process-wide default provider is neither used nor installed. Session resumption and 0-RTT are
-//! disabled, so every certificate is verified against the current trust. See
+//! Every connection performs a full TLS 1.3 handshake with the provider that the Cargo features
+//! select. The process-wide default provider is neither used nor installed. Session resumption and
+//! 0-RTT are disabled, so every certificate is verified against the current trust. See
 //! `docs/internals/wire-protocol.md#quic-and-tls`.
 
 use std::fmt;
@@ -21,7 +21,6 @@ use crate::trust::{ClientTrust, Trust, TrustSource};
 
 mod recheck;
 #[cfg(test)]
-#[cfg(feature = "generate")]
 mod tests;
 mod verify;
 
@@ -432,10 +431,14 @@ fn alert(code: quinn::TransportErrorCode) -> Option<u64> {
         .filter(|alert| *alert < 0x100)
 }
 
-/// Returns the `aws-lc-rs` crypto provider without installing it as the process default.
+/// Returns the crypto provider without installing it as the process default.
+#[cfg_attr(
+    not(feature = "aws-lc-rs"),
+    expect(deprecated, reason = "the program has chosen `ring`")
+)]
 pub(crate) fn provider() -> &'static Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
-    PROVIDER.get_or_init(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+    PROVIDER.get_or_init(|| Arc::new(crate::crypto::provider::default_provider()))
 }
 
 fn invalid_config(error: impl fmt::Display) -> Error {

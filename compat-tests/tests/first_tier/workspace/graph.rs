@@ -193,6 +193,21 @@ fn store_and_tower_are_optional_for_programs() {
     }
 }
 
+/// With two providers, rustls panics in other libraries that rely on its default.
+#[test]
+fn libraries_enable_only_the_chosen_tls_provider() {
+    for (package, features, chosen, other) in [
+        ("weida/runtime", "aws-lc-rs", "aws-lc-rs", "ring"),
+        ("weida/runtime", "ring,cli", "ring", "aws-lc-rs"),
+        ("weida/runtime", "generate", "ring", "aws-lc-rs"),
+        ("weida/broker", "ring,store", "ring", "aws-lc-rs"),
+    ] {
+        let names = dependencies(package, &["--no-default-features", "--features", features]);
+        assert!(names.contains(chosen), "{package} with {features}");
+        assert!(!names.contains(other), "{package} with {features}");
+    }
+}
+
 /// `.ci/run` also checks the result: after the tests are built, the demo compiles nothing.
 #[test]
 fn demo_selects_the_features_of_the_tests() {

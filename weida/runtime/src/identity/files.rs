@@ -148,7 +148,6 @@ fn read(dir: &Path) -> Result<(Identity, LoadedIdentity)> {
     Ok((identity, material))
 }
 
-#[cfg(feature = "generate")]
 fn bootstrap(dir: &Path, names: Vec<String>) -> Result<()> {
     use std::io::Write;
     use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -169,12 +168,4 @@ fn bootstrap(dir: &Path, names: Vec<String>) -> Result<()> {
         file.sync_all()?;
     }
     Ok(())
-}
-
-#[cfg(not(feature = "generate"))]
-fn bootstrap(dir: &Path, _names: Vec<String>) -> Result<()> {
-    Err(Error::Tls(format!(
-        "{} contains neither {CERT_FILE} nor {KEY_FILE}",
-        dir.display()
-    )))
 }

@@ -66,7 +66,6 @@ impl IdentitySource {
     /// # Errors
     ///
     /// Same as [`Identity::generate_for`].
-    #[cfg(feature = "generate")]
     pub fn ephemeral(names: impl IntoIterator<Item = impl Into<String>>) -> Result<Self> {
         Self::from_identity(Identity::generate_for(names)?)
     }
@@ -89,9 +88,8 @@ impl IdentitySource {
     /// current identity stays in use and [`IdentityEvent::RenewalFailed`] is emitted. Replace both
     /// files atomically, or the certificate first.
     ///
-    /// If neither file exists and the `generate` feature is enabled, this first writes a
-    /// self-signed identity for [`FilesOptions::names`], with mode 0700 for the directory and 0600
-    /// for the files.
+    /// If neither file exists, this first writes a self-signed identity for
+    /// [`FilesOptions::names`], with mode 0700 for the directory and 0600 for the files.
     ///
     /// # Errors
     ///

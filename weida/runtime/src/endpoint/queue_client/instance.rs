@@ -39,12 +39,14 @@ fn reserve(scope: &str) -> Option<(String, UnixDatagram)> {
     use std::os::linux::net::SocketAddrExt as _;
     use std::os::unix::net::SocketAddr;
 
+    use crate::crypto::primitives::digest::{SHA256, digest};
+
     const MAX_INSTANCES: usize = 1024;
 
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     let namespace = std::fs::read_link("/proc/self/ns/net").ok()?;
     let text = format!("{boot} {} {scope}", namespace.display());
-    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, text.as_bytes());
+    let digest = digest(&SHA256, text.as_bytes());
     let prefix = data_encoding::HEXLOWER.encode(&digest.as_ref()[..8]);
     (0..MAX_INSTANCES).find_map(|number| {
         let name = format!("{prefix}-{number}");
