@@ -262,9 +262,10 @@ impl RouteSettings {
         self.honour(envelope.prior_guarantee).is_some()
     }
 
-    /// Returns whether a message is a tick, which the next one replaces.
+    /// Returns whether a message is a tick, which the next one replaces. A route whose path has only
+    /// timers left may still have the messages of former writers.
     pub(crate) fn is_tick(&self, envelope: &Envelope) -> bool {
-        self.tick_period.is_some() && !self.is_protected(envelope)
+        self.tick_period.is_some() && !self.is_protected(envelope) && !envelope.is_best_effort()
     }
 
     /// Returns the guarantee that this route passes to the readers of its path with a message.

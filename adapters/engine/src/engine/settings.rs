@@ -90,7 +90,7 @@ pub struct RouteSettings {
     pub unresponsive_after: Duration,
     /// The first and the longest wait between retries.
     pub backoff: (Duration, Duration),
-    /// Whether the wait after the destination's error is a second instead, and four times as long
+    /// Whether a tick waits a second instead after the destination's error, and four times as long
     /// each further time. This is for ticks that call a service.
     pub has_poll_backoff: bool,
     /// The policy for a message that has no subscriber.

@@ -225,22 +225,26 @@ impl RouteCore {
         // A single connection loss is no evidence against the destination, so it causes no backoff.
         let is_first_loss = cause == WaitCause::ConnectionLost && losses <= 1;
         if starts_wait && !is_first_loss {
-            self.start_backoff(key_id, cause, reason, others_had_consumers, now);
+            self.start_backoff(index, cause, reason, others_had_consumers, now);
         }
     }
 
-    /// Starts the backoff of a key, or its next and longer round.
+    /// Starts the backoff of a failed message's key, or its next and longer round.
     fn start_backoff(
         &mut self,
-        key: u64,
+        index: usize,
         cause: WaitCause,
         reason: Reason,
         others_had_consumers: bool,
         now: Instant,
     ) {
+        let entry = &self.entries[index];
+        let key = entry.key;
+        // A route that carries only ticks writes no rows, so a row is from an earlier configuration.
+        let is_tick = self.settings.is_tick(&entry.envelope) && entry.row == Row::None;
         let failures = self.key_mut(key).wait().map_or(0, |wait| wait.failures);
         let is_error_answer = matches!(cause, WaitCause::Unavailable | WaitCause::Uncertain);
-        let delay = if self.settings.has_poll_backoff && is_error_answer {
+        let delay = if self.settings.has_poll_backoff && is_tick && is_error_answer {
             poll_backoff(failures)
         } else {
             backoff_delay(self.settings.backoff, failures, key)

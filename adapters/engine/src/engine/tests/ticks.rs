@@ -90,3 +90,34 @@ async fn failed_or_open_part_of_a_tick_holds_up_only_its_own_successor() {
     assert_eq!(route.accept_all().await, [1, 2, 3]);
     assert_eq!(route.engine.counters().expired, 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_former_writers_is_not_treated_as_ticks() {
+    let store = Arc::<MemoryRouteStore>::default();
+    let mut stored = message("a", 1);
+    stored.prior_guarantee = Some(crate::PriorGuarantee {
+        resends: true,
+        ..Default::default()
+    });
+    store.append(vec![(0, Arc::new(stored))]).await.unwrap();
+    let mut route = Route::with_store(store, |settings| {
+        settings.own_policy = Some(settings.policy());
+        settings.plan = DeliveryPlan::AtMostOnce;
+        settings.dead_letter = DeadLetterTarget::Discard;
+        settings.tick_period = Some(60 * SECOND);
+        settings.has_poll_backoff = true;
+        settings.can_spool = false;
+    });
+    for (number, last_outcome) in [
+        (1, Outcome::Refused(Refusal::Rejected)),
+        (2, Outcome::Accepted),
+    ] {
+        // These retries take longer than the timer's period.
+        for _ in 0..40 {
+            assert_eq!(route.complete_next(Outcome::Unavailable).await, [number]);
+        }
+        assert_eq!(route.complete_next(last_outcome).await, [number]);
+        route.send_at_most_once("a", number + 1);
+    }
+    assert_eq!(route.dead_letters(), [(1, DropCause::RefusedByDestination)]);
+}
