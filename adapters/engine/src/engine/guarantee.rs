@@ -262,6 +262,16 @@ impl RouteSettings {
         self.honour(envelope.prior_guarantee).is_some()
     }
 
+    /// Returns whether a message waits at its source while the route is full, instead of being spooled,
+    /// rejected or dropped.
+    pub(crate) fn blocks(&self, envelope: &Envelope) -> bool {
+        match self.overflow {
+            Overflow::Block => true,
+            Overflow::DropNewest | Overflow::DropOldest => self.is_protected(envelope),
+            Overflow::Reject | Overflow::Spill => false,
+        }
+    }
+
     /// Returns whether a message is a tick, which the next one replaces. A route whose path has only
     /// timers left may still have the messages of former writers.
     pub(crate) fn is_tick(&self, envelope: &Envelope) -> bool {

@@ -541,7 +541,10 @@ impl RouteCore {
             }
         }
         for (_, entry) in self.entries.iter_mut() {
-            if !entry.is_request() {
+            // The reload itself may interrupt a delivery, which must not cost its message.
+            let is_in_flight = matches!(entry.state, State::InFlight { .. });
+            let keeps_guarantee = entry.is_request() || (is_in_flight && entry.guarantee.resends());
+            if !keeps_guarantee {
                 entry.guarantee = self.settings.guarantee(&entry.envelope);
             }
         }

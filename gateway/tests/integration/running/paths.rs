@@ -163,6 +163,27 @@ async fn renamed_reader_keeps_what_its_writer_was_holding_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reader_stores_what_it_has_in_memory_when_its_writer_becomes_lossy() {
+    let out = reader("out", "pattern = 'subscribe'") + "on_unroutable = 'retry'\n";
+    // This key keeps the message from the reader's spool until the reload.
+    let before = format!("{out}overflow = 'block'");
+    for overflow in ["", "overflow = 'drop-oldest'"] {
+        let mut gateway = Gateway::run(&config("publish", &before)).await;
+        send(&gateway, 0..1).await;
+        wait_for_field(&gateway, "routes/out", "queued", json!(1)).await;
+        let after = format!("delivery = 'at-most-once'\n{overflow}\n{out}");
+        gateway.reload_with(&before, &after).await;
+        wait_for_field(&gateway, "routes/in", "delivered", json!(1)).await;
+
+        gateway.signal(Signal::Kill);
+        gateway.wait_for_exit(TIMEOUT).await;
+        gateway.restart().await;
+        let mut out = subscriber(&gateway, "out/#").await;
+        expect(&mut out, "out/plant/7/temp", 0..1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn backlog_waits_for_a_subscriber_after_its_writer_has_stopped_asking_for_that() {
     let broker = Gateway::run(&base_config("")).await;
     let retry = "on_unroutable = 'retry'\n";

@@ -353,7 +353,7 @@ impl RouteCore {
             message, options, ..
         } = applicant;
         // Any other policy is applied instead of waiting.
-        let would_wait = self.settings.overflow == Overflow::Block || self.holds_back(options);
+        let would_wait = self.settings.blocks(&message.envelope) || self.holds_back(options);
         let spools_late = self.plans_to_spool(options.when_slow)
             || (would_wait && self.must_not_wait(message, options));
         let reason = self.reason_on_arrival(applicant, spools_late, now);

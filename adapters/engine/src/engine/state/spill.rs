@@ -19,7 +19,7 @@ use super::admit::Applicant;
 use super::keys::Key;
 use super::sender::key_of;
 use super::{Entry, PendingMessage, Phase, RouteCore, SourceOptions, State};
-use crate::engine::settings::{Overflow, Spooling, WhenSlow};
+use crate::engine::settings::{Spooling, WhenSlow};
 
 /// How long a message may be undelivered before it is late.
 pub(super) const SPOOL_AFTER: Duration = Duration::from_secs(1);
@@ -83,7 +83,7 @@ impl RouteCore {
     ) -> Option<SpoolReason> {
         let settings = &self.settings;
         let when_slow = self.when_slow(entry);
-        let source_asks = settings.overflow == Overflow::Block && when_slow == WhenSlow::Spool;
+        let source_asks = when_slow == WhenSlow::Spool && settings.blocks(&entry.envelope);
         let is_lost_at_exit = self.phase == Phase::Draining && !entry.redelivers();
         let key = self.keys.table.get(&entry.key);
         let blocks_others = key.is_some_and(Key::blocks_others)

@@ -273,3 +273,17 @@ async fn reader_keeps_the_ordering_of_former_writers_until_it_has_caught_up() {
     route.send("a", [3, 4]);
     assert_eq!(route.complete_next(Outcome::Accepted).await, [3, 4]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn reload_to_at_most_once_resends_the_delivery_that_it_interrupts() {
+    let mut route = Route::new(|_| {});
+    route.send("a", [1]);
+    assert_eq!(numbers(&route.take().await), [1]);
+    let ends = route.engine.prepare(RouteSettings {
+        plan: DeliveryPlan::AtMostOnce,
+        ..RouteSettings::default()
+    });
+    ends.activate();
+    route.sink = ends.sink().unwrap();
+    assert_eq!(route.accept_all().await, [1]);
+}

@@ -288,10 +288,7 @@ impl PathSink {
         if taken == Poll::Ready(None) {
             self.closed_at_tick = Some(self.ticks);
             self.is_in_outage = false;
-            // The next sink would offer the pending messages again, perhaps to every reader.
-            let feeds = self.feeds.iter_mut();
-            let may_spool = feeds.filter(|feed| feed.reader.route.spec().spools_for_other_readers);
-            may_spool.for_each(Feed::spool_remainder);
+            self.adjust_pace();
             self.feeds.mark_all();
         }
         taken.map(drop)
@@ -533,6 +530,13 @@ impl PathSink {
     /// Tells the readers whether to spool, and the writer whether they are all down.
     fn adjust_pace(&mut self) {
         if self.closed_at_tick.is_some() {
+            // The next sink would offer the pending messages again, perhaps to every reader, or with
+            // a lower guarantee. A lossy reader spools only those from before its writers changed.
+            for feed in self.feeds.iter_mut() {
+                if feed.reader.route.spec().spools_for_other_readers || feed.is_lossy() {
+                    feed.spool_remainder();
+                }
+            }
             return;
         }
         let pace = Pace {
