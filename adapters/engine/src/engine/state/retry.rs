@@ -47,9 +47,13 @@ impl RouteCore {
     /// Returns whether a failure ends a message that would otherwise be retried.
     pub(super) fn is_final(&self, index: usize, class: OutcomeClass) -> bool {
         let entry = &self.entries[index];
+        // A shutdown prefers a duplicate to a loss.
+        let shutdown = self.controls.shutdown;
+        let is_resent =
+            entry.guarantee.resends() || shutdown.stores(entry.guarantee, &self.settings);
         self.settings.pass_through
             || entry.is_request()
-            || (class == OutcomeClass::Indeterminate && !entry.guarantee.resends())
+            || (class == OutcomeClass::Indeterminate && !is_resent)
     }
 
     pub(super) fn handle_failure(
@@ -83,6 +87,11 @@ impl RouteCore {
         }
         match class {
             OutcomeClass::NoSubscriber => self.handle_no_subscriber(index, outcome, reason, now),
+            // Only a shutdown keeps such a message. It is not sent again until the next start.
+            OutcomeClass::Indeterminate if !entry.guarantee.resends() => {
+                self.retry(index, None, now);
+                self.stop_sending(now);
+            }
             OutcomeClass::Indeterminate => {
                 self.handle_connection_loss(index, reason, was_alone, now)
             }

@@ -33,8 +33,9 @@ pub(super) enum Shutdown {
 }
 
 impl Shutdown {
-    /// Returns whether a message that its source will not send again is stored.
-    const fn stores(self, guarantee: Guarantee, settings: &RouteSettings) -> bool {
+    /// Returns whether a message that its source will not send again is stored, even if it may have
+    /// arrived.
+    pub(super) const fn stores(self, guarantee: Guarantee, settings: &RouteSettings) -> bool {
         let is_wanted = match guarantee {
             Guarantee::AtLeastOnce | Guarantee::UntilSent => true,
             Guarantee::AtMostOnce | Guarantee::BestEffort => !settings.accepts_losses,
@@ -89,17 +90,20 @@ impl RouteCore {
     pub(crate) fn remove_sink(&mut self, epoch: u64, now: Instant) {
         self.abandon_deliveries(epoch, now);
         if epoch == self.epoch && self.controls.shutdown != Shutdown::No {
-            self.set_hold(Some("the gateway is shutting down"), now);
+            self.stop_sending(now);
         }
     }
 
-    /// Requests the rows of all messages that would be lost. One that is in flight and must not be
-    /// sent twice gets its row only if the sink returns it.
+    /// Leaves the queued messages to the store, or to their sources.
+    pub(super) fn stop_sending(&mut self, now: Instant) {
+        self.set_hold(Some("the gateway is shutting down"), now);
+    }
+
+    /// Requests the rows of all messages that would be lost.
     pub(super) fn store_rest(&mut self, now: Instant) {
         let needs_row = |entry: &Entry| {
             let may_be_sent = match entry.state {
-                State::Queued => true,
-                State::InFlight { .. } => entry.guarantee.resends(),
+                State::Queued | State::InFlight { .. } => true,
                 State::Spilling | State::Held | State::DeadLettering => false,
             };
             let is_stored = self.controls.shutdown.stores_entry(entry, &self.settings);

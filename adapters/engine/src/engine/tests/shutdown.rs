@@ -84,3 +84,25 @@ async fn shutdown_does_not_wait_for_a_sink_that_has_ended() {
     drop(route.sink);
     assert_eq!(route.engine.unfinished(), 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn message_in_flight_is_stored_unless_the_route_accepts_losses() {
+    for (accepts_losses, stored) in [(false, vec![1, 2]), (true, vec![])] {
+        for ending in ["no answer", "connection lost", "interrupted"] {
+            let mut route = Route::new(|settings| settings.accepts_losses = accepts_losses);
+            (1..=2).for_each(|number| route.send_at_most_once("a", number));
+            let sent = route.take().await;
+            let ids = sent.iter().map(|delivery| delivery.id);
+            route.engine.stop();
+            if ending == "connection lost" {
+                let outcomes = ids.map(|id| (id, Outcome::Indeterminate));
+                route.sink.complete(outcomes);
+                assert!(route.take().await.is_empty());
+            } else if ending == "interrupted" {
+                route.sink.interrupt(ids);
+            }
+            let (store, _) = route.exit().await;
+            assert_eq!(small_route(store).accept_all().await, stored, "{ending}");
+        }
+    }
+}

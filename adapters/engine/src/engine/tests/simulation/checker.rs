@@ -70,6 +70,8 @@ struct CopyFacts {
     uncertain_failures: u32,
     connection_losses: u32,
     was_confirmed: bool,
+    /// Whether its latest attempt was in flight during a shutdown.
+    was_in_flight_at_shutdown: bool,
     is_spooled: bool,
     /// Whether the store has failed while it had a row. The route may then not know of that row.
     has_uncertain_row: bool,
@@ -301,6 +303,7 @@ impl Checker {
                 facts.first_sent_at.get_or_insert(self.active_time);
                 facts.answer = None;
                 facts.follows_refusal = follows_refusal;
+                facts.was_in_flight_at_shutdown = self.process.is_shutting_down;
                 self.process.keys[facts.key].sent.insert(copy);
             }
             DestinationEvent::SetAside(copy) => self.message_mut(copy).was_set_aside = true,
@@ -429,7 +432,12 @@ impl Checker {
             }
             OperatorEvent::Paused(is_paused) => self.process.is_paused = is_paused,
             OperatorEvent::Reloaded => self.process.has_unknown_rows = true,
-            OperatorEvent::ShuttingDown => self.process.is_shutting_down = true,
+            OperatorEvent::ShuttingDown => {
+                self.process.is_shutting_down = true;
+                for copy in &self.in_flight {
+                    self.copies[*copy].was_in_flight_at_shutdown = true;
+                }
+            }
             OperatorEvent::Restarted => {
                 self.process = ProcessFacts::default();
                 for (copy, facts) in self.copies.iter_mut().enumerate() {

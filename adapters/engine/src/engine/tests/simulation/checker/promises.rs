@@ -193,7 +193,9 @@ impl Checker {
         let may_have_arrived = facts.was_confirmed || facts.connection_losses > 0;
         if self.message(copy).is_at_most_once && may_have_arrived {
             // A route whose store fails sends from memory, and a crash can bring the row back.
-            return facts.has_uncertain_row && facts.answer.is_none();
+            // A shutdown stores a message that has no answer yet.
+            let may_have_row = facts.has_uncertain_row || facts.was_in_flight_at_shutdown;
+            return may_have_row && facts.answer.is_none();
         }
         match facts.answer {
             Some(Answer::Confirmed) => {
