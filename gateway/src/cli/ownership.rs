@@ -1,9 +1,17 @@
 //! Lets root change the store of a gateway that runs as another user.
+//!
+//! That user can replace any name in the data folder with a link at any moment. So each file is opened
+//! once, relative to its open folder, and is examined and changed only through that descriptor.
 
-use std::fs::Metadata;
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, Metadata};
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{Dir, Mode, OFlags, open, openat};
+use rustix::io::Errno;
 
 use super::terminal;
 use crate::config::Config;
@@ -29,18 +37,17 @@ impl OwnerGuard {
 
     fn give_back(&self) -> io::Result<()> {
         // The store may be a link or a mount point, with an owner of its own.
-        if let Some(owner) = unprivileged(&self.store) {
-            give(&self.store.canonicalize()?, &owner)?;
+        if let Some((store, owner)) = open_unprivileged(&self.store) {
+            give_contents(&store, &owner)?;
         }
-        let Some(owner) = unprivileged(&self.data_dir) else {
+        let Some((folder, owner)) = open_unprivileged(&self.data_dir) else {
             return Ok(());
         };
-        for entry in self.data_dir.read_dir()? {
-            let entry = entry?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            let is_created = CREATED.iter().any(|start| name.starts_with(start));
-            if is_created || self.store.starts_with(entry.path()) {
-                give(&entry.path(), &owner)?;
+        for name in names(&folder)? {
+            let text = name.to_string_lossy();
+            let is_created = CREATED.iter().any(|start| text.starts_with(start));
+            if is_created || self.store.starts_with(self.data_dir.join(&name)) {
+                give(&folder, &name, &owner)?;
             }
         }
         Ok(())
@@ -61,21 +68,84 @@ impl Drop for OwnerGuard {
     }
 }
 
-/// Returns the metadata of a folder that exists and does not belong to root.
-fn unprivileged(folder: &Path) -> Option<Metadata> {
-    folder.metadata().ok().filter(|folder| folder.uid() != 0)
+/// Opens a folder that exists and does not belong to root.
+fn open_unprivileged(path: &Path) -> Option<(File, Metadata)> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let folder = File::from(open(path, flags, Mode::empty()).ok()?);
+    let metadata = folder.metadata().ok()?;
+    (metadata.uid() != 0).then_some((folder, metadata))
 }
 
-/// Gives root's files at and below `path` the owner and group of `owner`. It follows no link.
-fn give(path: &Path, owner: &Metadata) -> io::Result<()> {
-    let file = path.symlink_metadata()?;
-    if file.is_dir() {
-        for entry in path.read_dir()? {
-            give(&entry?.path(), owner)?;
+fn names(folder: &File) -> io::Result<Vec<OsString>> {
+    let mut names = Vec::new();
+    for entry in Dir::read_from(folder)? {
+        let entry = entry?;
+        let name = OsStr::from_bytes(entry.file_name().to_bytes());
+        if name != "." && name != ".." {
+            names.push(name.to_owned());
         }
     }
-    if file.uid() == 0 {
-        lchown(path, Some(owner.uid()), Some(owner.gid()))?;
+    Ok(names)
+}
+
+fn give_contents(folder: &File, owner: &Metadata) -> io::Result<()> {
+    for name in names(folder)? {
+        give(folder, &name, owner)?;
     }
     Ok(())
+}
+
+/// Gives root's files at and below `name` the owner and group of `owner`. It follows no link.
+fn give(folder: &File, name: &OsStr, owner: &Metadata) -> io::Result<()> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = match openat(folder, name, flags, Mode::empty()) {
+        Ok(file) => File::from(file),
+        // A symbolic link or a socket.
+        Err(Errno::LOOP | Errno::NXIO) => return Ok(()),
+        Err(error) => return Err(error.into()),
+    };
+    let metadata = file.metadata()?;
+    if metadata.is_dir() {
+        give_contents(&file, owner)?;
+    } else if metadata.nlink() > 1 {
+        // Its other name may be anywhere.
+        return Ok(());
+    }
+    if metadata.uid() == 0 {
+        fchown(&file, Some(owner.uid()), Some(owner.gid()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{chown, symlink};
+
+    use super::*;
+
+    #[test]
+    fn files_of_root_are_given_back_but_not_through_a_link() {
+        const USER: u32 = 54_321;
+        let root = tempfile::tempdir().unwrap();
+        let path = |name| root.path().join(name);
+        fs::create_dir_all(path("data/store")).unwrap();
+        fs::create_dir(path("etc")).unwrap();
+        // Only root can give a file away, and the guard does nothing for other users.
+        if chown(path("data"), Some(USER), Some(USER)).is_err() {
+            return;
+        }
+        for file in ["data/store/segment", "etc/passwd", "etc/shadow"] {
+            fs::write(path(file), "").unwrap();
+        }
+        symlink(path("etc"), path("data/store/soft")).unwrap();
+        fs::hard_link(path("etc/shadow"), path("data/store/hard")).unwrap();
+        drop(OwnerGuard {
+            data_dir: path("data"),
+            store: path("data/store"),
+        });
+        let owner = |name| path(name).metadata().unwrap().uid();
+        assert_eq!(["data/store", "data/store/segment"].map(owner), [USER; 2]);
+        assert_eq!(["etc", "etc/passwd", "etc/shadow"].map(owner), [0; 3]);
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -86,6 +86,8 @@ impl DataDir {
         create_private_dir(folder).map_err(unusable)?;
         let path = folder.join("lock");
         let mut options = File::options();
+        // Root may run a command in a folder where the gateway's user can plant a link.
+        options.custom_flags(rustix::fs::OFlags::NOFOLLOW.bits().cast_signed());
         let lock = match options.create(true).truncate(false).write(true).open(&path) {
             Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
                 File::open(&path).or(Err(error))
