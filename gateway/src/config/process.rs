@@ -100,16 +100,18 @@ pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) 
         report!(out, error "E011" at section.value("data_dir"),
             "`data_dir` is empty"; help: "write `data_dir = \"data\"`, or remove the key");
     }
-    // An image that finds a store beside the configuration must not start over with a new key.
+    // A gateway that finds a store beside the configuration must not start over with a new key.
+    let has_own_store = root.resolve_path("data/store").is_dir();
     let keeps_store_beside_configuration =
-        context.variable(IMAGE_VARIABLE).is_some() && root.resolve_path("data/store").is_dir();
+        context.variable(IMAGE_VARIABLE).is_some() && has_own_store;
     let default = if keeps_store_beside_configuration {
         None
     } else if let Some(folder) = state_directory(context) {
         Some(folder)
     } else {
         // A command in a shell lacks the service's `STATE_DIRECTORY`.
-        is_config_dir(&context.folder).then(|| SYSTEM_DATA_DIR.into())
+        let is_for_service = !has_own_store || Path::new(SYSTEM_DATA_DIR).join("store").exists();
+        (is_config_dir(&context.folder) && is_for_service).then(|| SYSTEM_DATA_DIR.into())
     };
     table.data_dir = match &table.written_data_dir {
         Some(folder) => folder.to_path_buf(),
