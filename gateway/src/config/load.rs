@@ -556,13 +556,18 @@ pub fn admin_location(input: &ConfigInput) -> AdminLocation {
         Some(bind) if is_bind_known => Ok(bind),
         _ => Err(out),
     };
+    // Without a socket in that folder, the command falls back to a port that any copy may have.
+    let has_other_state = process::state_directory(&context)
+        .is_some_and(|folder| folder == gateway.data_dir)
+        && socket.as_ref().is_none_or(|socket| !socket.path.exists());
+    let is_overridden = root.section("gateway").value("data_dir").is_override();
     AdminLocation {
         socket: socket.map(|socket| socket.path),
         bind,
         token: admin.token,
         uses_tls: section.has("cert_file"),
         gateway,
-        overrides_data_dir: root.section("gateway").value("data_dir").is_override(),
+        overrides_data_dir: is_overridden || has_other_state,
     }
 }
 

@@ -104,3 +104,13 @@ fn command_for_a_copy_does_not_reach_the_original() {
         "started with another file",
     );
 }
+
+#[test]
+fn command_for_another_state_directory_does_not_reach_the_gateway() {
+    let mut gateway = with_admin_address();
+    gateway.edit("data_dir = 'data'", "");
+    gateway.start();
+    let mut command = gateway.command("routes pause hot");
+    command.env("STATE_DIRECTORY", gateway.path("copy"));
+    assert_eq!(command.output().unwrap().status.code(), Some(7));
+}
