@@ -159,7 +159,7 @@ function alarmEvent(entry) {
   const notes = [
     until === null && "still active",
     entry.count > 1 && `${count(entry.count)} times`,
-    entry.interrupted && "until the gateway stopped",
+    entry.interrupted && "at most: the gateway stopped meanwhile",
   ];
   return {
     key: `${alarm.code} ${alarm.subject} ${since}`,

@@ -41,11 +41,14 @@ fn alarm(entry: &Value) -> (String, String) {
         ["code", "subject", "message"].map(|key| sanitize(&entry["alarm"][key]));
     let [seconds, count, backlog, lost] = ["seconds", "count", "largest_backlog", "lost"]
         .map(|key| entry[key].as_u64().unwrap_or_default());
-    let mut text = format!("{code} {subject}, for {}", short_duration(seconds));
+    let is_interrupted = entry["interrupted"] == true;
+    // After a crash, the time until the next start is included.
+    let bound = if is_interrupted { "up to " } else { "" };
+    let mut text = format!("{code} {subject}, for {bound}{}", short_duration(seconds));
     if count > 1 {
         text += &format!(" in {count} periods");
     }
-    if entry["interrupted"] == true {
+    if is_interrupted {
         text += " until the gateway stopped";
     }
     if backlog > 0 {
