@@ -372,7 +372,7 @@ const ACTIONS = {
   "enable-actions": () => {
     const withoutToken = [
       h("p", {}, "1. Create a token in the folder of the configuration file. The gateway must be able to read it."),
-      h("pre", { tabindex: "0" }, "openssl rand -hex 32 | install -m 640 /dev/stdin admin_token"),
+      h("pre", { tabindex: "0" }, "openssl rand -hex 32 | install -m 640 /dev/stdin admin_token\nchgrp --reference=. admin_token"),
       h("p", {}, "2. Add it to the configuration, and reload the gateway."),
       h("pre", { tabindex: "0" }, '[admin]\ntoken_file = "admin_token"'),
       h("p", {}, "3. Enter the token when this page asks for it."),
