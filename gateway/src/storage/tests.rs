@@ -225,14 +225,21 @@ async fn dead_letters_beyond_the_index_are_listed_and_discarded() {
         }
         let queue = storage.dead_letters();
         assert!(queue.numbers().len() < 300, "the index is bounded");
-        assert_eq!(queue.size(), (1000, 100_000));
+        // After a restart, the bytes beyond the index are estimated from the rows within it.
+        let tolerance = if restarts { 10_000 } else { 0 };
+        let assert_size = |messages: usize| {
+            let (count, bytes) = queue.size();
+            assert_eq!(count, messages);
+            assert!(bytes.abs_diff(100 * count as u64) <= tolerance, "{bytes}");
+        };
+        assert_size(1000);
         assert_eq!(list(queue).await.len(), 1000);
 
         assert_eq!(queue.discard_all(vec![999, 999, 5000]).await, 1);
         let even = queue.usage(998).await.unwrap().group;
         let (numbers, rest) = queue.select(Some(even));
         assert_eq!(queue.discard_selected(numbers, rest).await, 500);
-        assert_eq!(queue.size(), (499, 49_900));
+        assert_size(499);
         assert!(list(queue).await.iter().all(|letter| letter.error == "odd"));
 
         let (numbers, rest) = queue.select(None);
