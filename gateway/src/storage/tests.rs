@@ -244,7 +244,8 @@ async fn dead_letters_beyond_the_index_are_listed_and_discarded() {
 
         let (numbers, rest) = queue.select(None);
         assert_eq!(queue.discard_selected(numbers, rest).await, 499);
-        assert_eq!((queue.size(), disk.rows(b'D').await), ((0, 0), 0));
+        assert_size(0);
+        assert_eq!(disk.rows(b'D').await, 0);
     }
 }
 
