@@ -299,10 +299,15 @@ impl Checker {
                 }
                 self.active_until = self.now + ACTIVE_FOR;
                 let follows_refusal = self.follows_uncertain_failure(copy);
+                let is_at_most_once = self.message(copy).is_at_most_once;
                 let facts = &mut self.copies[copy];
                 facts.first_sent_at.get_or_insert(self.active_time);
                 facts.answer = None;
                 facts.follows_refusal = follows_refusal;
+                // This is the one duplicate that a shutdown allows. If it is refused, it may be retried.
+                if facts.was_in_flight_at_shutdown && is_at_most_once {
+                    facts.connection_losses = 0;
+                }
                 facts.was_in_flight_at_shutdown = self.process.is_shutting_down;
                 self.process.keys[facts.key].sent.insert(copy);
             }
