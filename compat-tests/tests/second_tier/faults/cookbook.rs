@@ -343,6 +343,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| !text.contains("weida-gateway routes test"))
         // This one needs Protocol Buffers. `gateway/tests/integration/cli/route_test.rs` runs it.
         .filter(|text| !text.contains("descriptor_file"))
+        // This one needs JSON too. `gateway/tests/integration/running/polling.rs` runs it.
+        .filter(|text| !text.contains("inventory.example"))
         // `compat-tests/tests/second_tier/java/brokers.rs` runs these.
         .filter(|text| !text.contains("artemis.example"))
         // `compat-tests/tests/second_tier/scenario/home_assistant.rs` runs this one.
