@@ -1,7 +1,7 @@
 //! Import, mismatched settings, compaction, failover and a lost stream, with a single NATS server.
 
 use std::io;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 use std::time::Duration;
 
@@ -191,16 +191,18 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
     first.configure(&key, &servers, CLUSTER);
     let (is_ok, output) = first.command(&["run"]).await;
     assert!(!is_ok && output.contains("cluster import"), "{output}");
-    // Root would create files that the gateway's user cannot open.
-    if rustix::process::geteuid().is_root() {
-        let data = first.folder.path().join("data");
+    // Root gives its files to the gateway's user, who could not open them otherwise.
+    let is_root = rustix::process::geteuid().is_root();
+    let data = first.folder.path().join("data");
+    if is_root {
         chown(&data, Some(1), None).unwrap();
-        let (is_ok, output) = first.command(&["cluster", "import"]).await;
-        assert!(!is_ok && output.contains("as that user"), "{output}");
-        chown(&data, Some(0), None).unwrap();
     }
     let (is_ok, output) = first.command(&["cluster", "import"]).await;
     assert!(is_ok, "{output}");
+    if is_root {
+        assert_eq!(data.join("lock").metadata().unwrap().uid(), 1);
+        chown(&data, Some(0), None).unwrap();
+    }
     let not_a_store = second.folder.path().to_str().unwrap();
     let replace = ["cluster", "import", not_a_store, "--replace"];
     assert!(!first.command(&replace).await.0);
