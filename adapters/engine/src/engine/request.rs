@@ -297,7 +297,7 @@ impl OpenRequests {
     }
 }
 
-/// Returns the outcome that the requester is told. The failure of the last attempt is definite only
+/// Returns the outcome to report to the requester. The failure of the last attempt is definite only
 /// if no earlier attempt may have run.
 fn outcome_for_requester(last: Outcome, may_have_run: bool) -> Outcome {
     if !may_have_run {

@@ -126,7 +126,7 @@ impl MetricsScope {
     /// Returns the counter of the messages that this scope's listener, broker or queue loses for
     /// `cause`. The gateway adds it to its total and its chart, and raises the alarm.
     ///
-    /// Do not count a message that a route counts, because its outcome says that nobody has it.
+    /// Do not count a routed message that no subscriber received. Its route counts that loss.
     pub fn loss_counter(&self, cause: impl Into<LossCause>) -> Counter {
         let scope = self.with_label("cause", cause.into().as_str());
         scope.counter(&MESSAGES_LOST)

@@ -611,7 +611,7 @@ impl Egress {
         if is_delivered {
             dropped.add(full as u64);
         } else {
-            // The route counts the loss of a message that nobody has.
+            // No subscriber got a copy, so the route counts this loss.
             dropped.own.add(full as u64);
         }
         let now = Instant::now();

@@ -43,7 +43,7 @@ impl OutgoingAddress {
                 if copies > 0 {
                     self.metrics.lose_copies(dropped);
                 } else {
-                    // The route counts the loss of a message that nobody has.
+                    // No subscriber got a copy, so the route counts this loss.
                     self.metrics.copies_dropped.inc_by(dropped as u64);
                 }
                 if let DeliveryOwner::Route { id, .. } = message.owner {
