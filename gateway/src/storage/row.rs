@@ -481,7 +481,7 @@ mod tests {
         assert_eq!(after.name_values, before.name_values);
         assert_eq!(after.arrival, before.arrival);
         assert!(after.is_part && after.source_kind == SourceKind::Live);
-        assert!(after.source_mode.redelivers());
+        assert!(after.is_kept_by_source());
         assert_eq!(after.prior_guarantee, before.prior_guarantee);
     }
 }

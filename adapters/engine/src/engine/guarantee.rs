@@ -95,24 +95,18 @@ impl DeliveryPlan {
             .at_least(envelope.prior_guarantee)
     }
 
-    /// Returns the mode that a one-way message has once it has entered the route. It stays adopted
-    /// if the route is edited, so that an edit does not cost a backlog.
-    pub(crate) const fn on_arrival(self, mode: SourceMode, has_tag: bool) -> SourceMode {
-        match mode {
-            SourceMode::Unacknowledged if self.keeps_all() => SourceMode::Adopted,
-            SourceMode::Waits if self.keeps_all() && !has_tag => SourceMode::Adopted,
-            SourceMode::Redelivers
-            | SourceMode::Waits
-            | SourceMode::Unacknowledged
-            | SourceMode::Adopted => mode,
-        }
+    /// Returns whether the route adopts a one-way message that arrives: it keeps the message although
+    /// no sender waits for that. The message stays adopted if the route is edited, so that an edit
+    /// does not cost a backlog.
+    pub(crate) const fn adopts(self, envelope: &Envelope, has_tag: bool) -> bool {
+        self.keeps_all() && envelope.is_fire_and_forget(has_tag) && !envelope.is_adopted()
     }
 
     /// Returns whether a full route may drop a message that needs no acknowledgement.
-    pub(crate) const fn may_shed(self, mode: SourceMode) -> bool {
-        match mode {
+    pub(crate) const fn may_shed(self, envelope: &Envelope) -> bool {
+        match envelope.source_mode {
             SourceMode::Redelivers => false,
-            SourceMode::Waits => !self.guarantee(mode).resends(),
+            SourceMode::Waits => !self.guarantee(SourceMode::Waits).resends(),
             SourceMode::Unacknowledged | SourceMode::Adopted => true,
         }
     }
@@ -159,6 +153,16 @@ impl Envelope {
     #[must_use]
     pub const fn is_kept_by_source(&self) -> bool {
         matches!(self.source_mode, SourceMode::Redelivers)
+    }
+
+    /// Returns whether the sender has neither kept the message nor waits for its outcome. `has_tag`
+    /// is whether the source has asked for that outcome.
+    pub(crate) const fn is_fire_and_forget(&self, has_tag: bool) -> bool {
+        match self.source_mode {
+            SourceMode::Redelivers => false,
+            SourceMode::Waits => !has_tag,
+            SourceMode::Unacknowledged | SourceMode::Adopted => true,
+        }
     }
 
     /// Returns the mode of a copy that the writer of a path does not keep for a reader. If the reader's

@@ -30,7 +30,7 @@ use super::state::{OutcomeClass, PendingMessage, SourceId, action, classify};
 use super::{Engine, RouteEnds};
 use crate::BoxFuture;
 use crate::engine::ack::Ack;
-use crate::message::envelope::{Envelope, SourceMode};
+use crate::message::envelope::Envelope;
 use crate::message::outcome::request_failure::RequestFailure;
 use crate::message::outcome::{DropCause, Outcome};
 use crate::message::reserved::remove_verified_names;
@@ -95,8 +95,7 @@ impl Policy<Arc<Request>, Outcome, BoxError> for RetryPolicy {
         request: &mut Arc<Request>,
         result: &mut Result<Outcome, BoxError>,
     ) -> Option<Sleep> {
-        let idempotent =
-            self.idempotent && request.envelope.source_mode != SourceMode::Unacknowledged;
+        let idempotent = self.idempotent && !request.envelope.is_best_effort();
         let class = result
             .as_ref()
             .map_or(OutcomeClass::Indeterminate, classify);
@@ -229,7 +228,7 @@ impl OpenRequests {
         let service = engine.lock().requests.clone();
         let verdict = message.verdict.take();
         let span = message.span.take();
-        let cancelled = if message.envelope.source_mode.redelivers() {
+        let cancelled = if message.envelope.is_kept_by_source() {
             Outcome::Unavailable
         } else {
             Outcome::Dropped(DropCause::Expired)
@@ -241,8 +240,8 @@ impl OpenRequests {
         };
         let future = Box::pin(async move {
             let envelope = Arc::clone(&open.message.envelope);
-            let at_most_once = envelope.source_mode == SourceMode::Unacknowledged
-                || service.as_ref().is_some_and(|s| !s.1.idempotent);
+            let at_most_once =
+                envelope.is_best_effort() || service.as_ref().is_some_and(|s| !s.1.idempotent);
             let mut attempts = 0;
             let mut may_have_run = false;
             let outcome = match (verdict, service) {

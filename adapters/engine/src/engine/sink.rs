@@ -422,7 +422,7 @@ impl Completer {
         cause: DropCause,
         reason: impl Into<Reason>,
     ) -> Outcome {
-        if envelope.source_mode != SourceMode::Unacknowledged {
+        if !envelope.is_best_effort() {
             envelope.source_mode = SourceMode::Redelivers;
         }
         let mut source = self.ends.replay_source();

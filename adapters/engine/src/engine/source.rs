@@ -22,7 +22,7 @@ use crate::engine::{
     ConnectionState, End, Gaps, Progress, RouteEnds, RouteFilter, RouteSettings, Shared, SpanEvent,
     WhenSlow,
 };
-use crate::message::envelope::Envelope;
+use crate::message::envelope::{Envelope, SourceMode};
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::resync::ResyncRequests;
 
@@ -464,11 +464,8 @@ impl SourceHandle {
             // No requester waits for a replayed message.
             Arc::make_mut(envelope).is_one_way = true;
         }
-        let mode = settings
-            .plan
-            .on_arrival(envelope.source_mode, tag.is_some());
-        if mode != envelope.source_mode {
-            Arc::make_mut(envelope).source_mode = mode;
+        if settings.plan.adopts(envelope, tag.is_some()) {
+            Arc::make_mut(envelope).source_mode = SourceMode::Adopted;
         }
         false
     }

@@ -87,7 +87,7 @@ use super::sink::SendMode;
 use super::store::SpoolContents;
 use super::{ConnectionState, Span, SpanEvent};
 use crate::engine::ack::AckTag;
-use crate::message::envelope::{Envelope, SourceMode};
+use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::route_id::RouteId;
 use crate::metrics::{LatencyCounts, LatencyRecorder};
@@ -286,16 +286,12 @@ impl PendingMessage {
 
     /// Returns whether the route has to keep a message that its sender has not kept.
     fn is_only_copy(&self, settings: &RouteSettings) -> bool {
-        self.has_no_sender() && self.guarantee(settings).is_kept()
+        self.is_fire_and_forget() && self.guarantee(settings).is_kept()
     }
 
     /// Returns whether the sender has neither kept the message nor waits for its outcome.
-    fn has_no_sender(&self) -> bool {
-        match self.envelope.source_mode {
-            SourceMode::Redelivers => false,
-            SourceMode::Waits => self.tag.is_none(),
-            SourceMode::Unacknowledged | SourceMode::Adopted => true,
-        }
+    fn is_fire_and_forget(&self) -> bool {
+        self.envelope.is_fire_and_forget(self.tag.is_some())
     }
 
     #[inline]
@@ -382,7 +378,7 @@ impl Entry {
     }
 
     fn redelivers(&self) -> bool {
-        self.envelope.source_mode.redelivers()
+        self.envelope.is_kept_by_source()
     }
 
     fn record(&mut self, event: SpanEvent<'_>) {

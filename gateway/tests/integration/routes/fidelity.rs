@@ -155,7 +155,7 @@ async fn one_way_message_stays_one_way_between_two_request_routes() {
     let (outcome, received) = tokio::join!(site.send("r", event), sink.accept());
     assert!(received.is_one_way);
     assert_eq!(received.headers.get("gateway.one-way"), None);
-    assert!(received.source_mode.redelivers());
+    assert!(received.is_kept_by_source());
     assert!(outcome.reached().is_some(), "{outcome:?}");
 }
 

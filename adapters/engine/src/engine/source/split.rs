@@ -20,7 +20,7 @@ use crate::engine::Parts;
 use crate::engine::ack::{Ack, AckAction, AckTag};
 use crate::engine::settings::DeadLetterTarget;
 use crate::engine::state::{OutcomeClass, classify};
-use crate::message::envelope::{Envelope, SourceMode};
+use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 
 /// The most parts that are in the second handle's backlog.
@@ -119,7 +119,7 @@ impl WaitingMessage {
             self.steps += steps_on_thread(handle).wrapping_sub(steps_before);
             self.part_bytes += part.envelope.payload.len();
             if stores_failures
-                && part.envelope.source_mode != SourceMode::Unacknowledged
+                && !part.envelope.is_best_effort()
                 && let Some((outcome, reason)) = part.verdict.as_deref()
                 && let OutcomeClass::Rejected(cause) = classify(outcome)
             {
@@ -362,7 +362,7 @@ impl Splitter {
         let plan = self.handle.settings().plan;
         let mut seen = self.backlog() - self.waiting.len();
         let is_excess = |message: &WaitingMessage| {
-            let may_drop = !message.is_reported && plan.may_shed(message.envelope.source_mode);
+            let may_drop = !message.is_reported && plan.may_shed(&message.envelope);
             seen += usize::from(may_drop);
             may_drop && seen > keep
         };
@@ -373,7 +373,7 @@ impl Splitter {
     pub(super) fn recall(&mut self) {
         self.handle.recall();
         self.remove(
-            |message| message.envelope.source_mode.redelivers(),
+            |message| message.envelope.is_kept_by_source(),
             &Outcome::Unavailable,
         );
     }
@@ -389,14 +389,13 @@ impl Splitter {
         let mut cx = Context::from_waker(Waker::noop());
         loop {
             let _: Poll<()> = self.poll_acks(&mut cx, &mut Vec::new(), true);
-            let would_be_lost =
-                |message: &WaitingMessage| !message.envelope.source_mode.redelivers();
+            let would_be_lost = |message: &WaitingMessage| !message.envelope.is_kept_by_source();
             if !self.can_feed() || !self.waiting.iter().any(would_be_lost) {
                 break;
             }
         }
         let lost = self.handle.ends.engine().lock().core.abandoned_outcome();
-        self.remove(|message| !message.envelope.source_mode.redelivers(), &lost);
+        self.remove(|message| !message.envelope.is_kept_by_source(), &lost);
     }
 }
 

@@ -15,7 +15,6 @@ use crate::engine::ack::{Ack, AckAction};
 use crate::engine::counters::MessageKind;
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::Overflow;
-use crate::message::envelope::SourceMode;
 use crate::message::outcome::{DropCause, Outcome, Refusal};
 use crate::metrics::RetryCause;
 
@@ -77,7 +76,7 @@ impl RouteCore {
         let source = self.sources.remove(id);
         let lost = self.abandoned_outcome();
         for message in source.backlog {
-            if !message.envelope.source_mode.redelivers() {
+            if !message.envelope.is_kept_by_source() {
                 self.discard(1, message.envelope.payload.len() as u64, &lost, now);
             }
         }
@@ -113,9 +112,7 @@ impl RouteCore {
         // too, to keep their order.
         let must_spool = self.is_stopped()
             && !self.settings.source_is_queue
-            && batch
-                .iter()
-                .any(|message| message.envelope.source_mode == SourceMode::Adopted);
+            && batch.iter().any(|message| message.envelope.is_adopted());
         self.sources.set_must_spool(id, must_spool);
         self.sources.append(id, batch);
         self.sources.prioritize(id);
@@ -165,11 +162,10 @@ impl RouteCore {
         let plan = self.settings.plan;
         let mut seen = 0;
         let shed = self.sources.remove_from_backlog(id, |message| {
-            let mode = message.envelope.source_mode;
             let may_drop = match message.tag {
                 // A request has a tag for its reply, even if it is not acknowledged.
-                Some(_) => message.is_request && mode == SourceMode::Unacknowledged,
-                None => plan.may_shed(mode),
+                Some(_) => message.is_request && message.envelope.is_best_effort(),
+                None => plan.may_shed(&message.envelope),
             };
             if !may_drop {
                 return false;
@@ -222,7 +218,7 @@ impl RouteCore {
             }
         }
         let is_redeliverable =
-            |message: &PendingMessage| has_copies || message.envelope.source_mode.redelivers();
+            |message: &PendingMessage| has_copies || message.envelope.is_kept_by_source();
         for message in self.sources.remove_from_backlog(id, is_redeliverable) {
             self.sources
                 .report(id, &message, AckAction::Requeue, Outcome::Unavailable);

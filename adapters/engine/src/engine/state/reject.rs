@@ -13,7 +13,6 @@ use crate::engine::ack::AckAction;
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::DeadLetterTarget;
 use crate::engine::store::{DeadLetter, StoreUnavailable};
-use crate::message::envelope::SourceMode;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 
 impl RouteCore {
@@ -47,7 +46,7 @@ impl RouteCore {
                 let requests = self.settings.requests;
                 requests.is_some_and(|requests| requests.keeps_rejected)
                     && cause != DropCause::Expired
-                    && entry.envelope.source_mode != SourceMode::Unacknowledged
+                    && !entry.envelope.is_best_effort()
             }
         };
         if !gets_dead_letter {
@@ -135,7 +134,7 @@ impl RouteCore {
         let entry = &self.entries[index];
         // A sender that gets no acknowledgements cannot be notified, but must not stop the route
         // either.
-        let may_shed = self.settings.plan.may_shed(entry.envelope.source_mode);
+        let may_shed = self.settings.plan.may_shed(&entry.envelope);
         let can_refuse = entry.row == Row::None && (entry.source.is_some() || may_shed);
         let outcome = match result {
             Ok(()) => Outcome::DeadLettered(cause),

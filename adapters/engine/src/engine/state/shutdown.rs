@@ -47,7 +47,7 @@ impl Shutdown {
     /// Returns whether a message in a source's backlog is stored.
     pub(super) fn stores_pending(self, message: &PendingMessage, settings: &RouteSettings) -> bool {
         self != Self::No
-            && message.has_no_sender()
+            && message.is_fire_and_forget()
             && self.stores(message.guarantee(settings), settings)
     }
 

@@ -9,7 +9,6 @@ use super::saturation::WindowUse;
 use super::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::WhenSlow;
-use crate::message::envelope::SourceMode;
 use crate::message::outcome::Outcome;
 
 /// The sources of a route. Other modules can read a [`Source`], but not change it.
@@ -263,7 +262,7 @@ impl Sources {
 }
 
 fn is_reliable(message: &PendingMessage) -> bool {
-    message.envelope.source_mode != SourceMode::Unacknowledged && !message.is_request
+    !message.envelope.is_best_effort() && !message.is_request
 }
 
 fn count_reliable(messages: &VecDeque<PendingMessage>) -> usize {

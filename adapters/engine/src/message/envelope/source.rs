@@ -29,12 +29,6 @@ impl SourceMode {
             Self::Waits
         }
     }
-
-    /// Returns whether the message comes again if the route does not acknowledge it.
-    #[must_use]
-    pub const fn redelivers(self) -> bool {
-        matches!(self, Self::Redelivers)
-    }
 }
 
 /// The kind of source that a message came from. It matters if nothing reads the message.

@@ -300,7 +300,7 @@ async fn one_way_message_is_not_acknowledged_while_its_route_has_it() {
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
     let mut peer = fixture.accept_connection(false).await;
     peer.write(&request(None, 1)).await;
-    assert!(probe.next().await.source_mode.redelivers());
+    assert!(probe.next().await.is_kept_by_source());
     peer.expect_idle().await;
     fixture.kill().await;
 }
