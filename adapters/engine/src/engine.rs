@@ -232,12 +232,12 @@ impl Shared {
     /// Takes the wakers of the tasks that have work to do.
     fn take_wakers(&mut self, now: Instant) -> SmallVec<[Waker; 4]> {
         let mut wakers = SmallVec::new();
-        while let Some(id) = self.core.poll_notified() {
+        while let Some(id) = self.core.sources.poll_notified() {
             wakers.extend(self.sources.get_mut(id).and_then(Option::take));
         }
         let core = &self.core;
         let has_work = |(_, can_accept): &mut (Waker, bool)| {
-            core.is_closed() || (*can_accept && core.has_deliveries(now))
+            core.controls.is_closed() || (*can_accept && core.has_deliveries(now))
         };
         wakers.extend(self.sink.take_if(has_work).map(|(waker, _)| waker));
         if self.driver.is_some() {
@@ -405,7 +405,7 @@ impl Engine {
     /// effect on a route that is paused already.
     pub fn pause_input(&self) {
         self.update(|shared, _| {
-            if !shared.core.is_paused() {
+            if !shared.core.controls.is_paused() {
                 shared.core.set_pause(Pause::Input);
             }
         });
@@ -427,7 +427,7 @@ impl Engine {
     /// Makes the route send nothing more until earlier replies of its destination are delivered, or
     /// ends that.
     pub fn set_awaits_replies(&self, awaits_replies: bool) {
-        self.update(|shared, _| shared.core.set_awaits_replies(awaits_replies));
+        self.update(|shared, _| shared.core.controls.set_awaits_replies(awaits_replies));
     }
 
     /// Returns the numbers from that of the oldest message in memory or in the spool, up to that of
@@ -441,25 +441,25 @@ impl Engine {
     /// Returns whether the route or its [input](Self::pause_input) is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {
-        self.lock().core.is_paused()
+        self.lock().core.controls.is_paused()
     }
 
     /// Returns whether the whole route is [paused](Self::set_paused).
     #[must_use]
     pub fn sends_nothing(&self) -> bool {
-        self.lock().core.send_mode() == SendMode::Paused
+        self.lock().core.controls.send_mode() == SendMode::Paused
     }
 
     /// Returns whether [`retire`](Self::retire) was called.
     #[must_use]
     pub fn is_retiring(&self) -> bool {
-        self.lock().core.is_retiring()
+        self.lock().core.controls.is_retiring()
     }
 
     /// Returns whether the route is closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.lock().core.is_closed()
+        self.lock().core.controls.is_closed()
     }
 
     /// Returns whether the route is closed and has finished its writes, so that another engine may
@@ -467,13 +467,13 @@ impl Engine {
     #[must_use]
     pub fn has_ended(&self) -> bool {
         let shared = self.lock();
-        shared.core.is_closed() && shared.core.is_store_idle() && !shared.has_store_calls
+        shared.core.controls.is_closed() && shared.core.is_store_idle() && !shared.has_store_calls
     }
 
     /// Returns whether an undeliverable message has halted the route.
     #[must_use]
     pub fn is_halted(&self) -> bool {
-        self.lock().core.is_halted()
+        self.lock().core.controls.is_halted()
     }
 
     /// Resumes a halted route, and retries the message that halted it.
@@ -514,14 +514,14 @@ impl Engine {
     /// Prepares for closing. The route [flushes](Self::flush), stops reading its spool, and writes to
     /// it the undelivered at-least-once messages that their sources would not send again.
     pub fn drain(&self) {
-        self.update(|shared, _| shared.core.drain());
+        self.update(|shared, _| shared.core.controls.drain());
     }
 
     /// Like [`drain`](Self::drain), for the end of the process. The route also stores the
     /// at-most-once messages that it cannot admit. Call [`start_storing`](Self::start_storing)
     /// before closing.
     pub fn stop(&self) {
-        self.update(|shared, _| shared.core.stop());
+        self.update(|shared, _| shared.core.controls.stop());
     }
 
     /// Stops sending for good, and writes to the spool every message that closing would lose. Other
@@ -607,7 +607,7 @@ impl Engine {
         let mut status = shared.core.status(&shared.source_state, now);
         if shared.is_paused_for_reload {
             status.reason = Some("waiting for a removed route to deliver its messages".into());
-        } else if shared.core.spool_locks > 0 {
+        } else if shared.core.controls.is_spool_locked() {
             status.state = RouteState::Paused;
             status.reason = Some("taking over the stored messages of another route".into());
         }
@@ -649,7 +649,7 @@ impl Engine {
     #[must_use]
     pub fn failure(&self, now: Instant) -> Option<Reason> {
         let shared = self.lock();
-        if shared.core.is_paused() {
+        if shared.core.controls.is_paused() {
             return None;
         }
         let problems = shared.core.problems(&shared.source_state, now);
@@ -667,7 +667,7 @@ impl Engine {
     /// Returns the number of sources that wait for buffer space.
     #[must_use]
     pub fn blocked_sources(&self) -> usize {
-        self.lock().core.blocked_sources()
+        self.lock().core.sources.blocked_count()
     }
 
     /// Returns whether the sink is connected to its destination.
@@ -721,7 +721,7 @@ impl Engine {
                 "route engine panicked, restarting the route");
             shared.core.close(true, now);
         }
-        let send_mode = shared.core.send_mode();
+        let send_mode = shared.core.controls.send_mode();
         if std::mem::replace(&mut shared.send_mode, send_mode) != send_mode {
             self.0.send_modes.send_replace(send_mode);
         }
@@ -827,7 +827,7 @@ impl RouteEnds {
     /// [Pauses the route's input](Engine::pause_input) until another configuration is activated.
     pub fn suspend(&self) {
         self.engine().update(|shared, _| {
-            if shared.core.epoch() == self.epoch() && !shared.core.is_paused() {
+            if shared.core.epoch() == self.epoch() && !shared.core.controls.is_paused() {
                 shared.core.set_pause(Pause::Input);
                 shared.is_paused_for_reload = true;
             }
@@ -895,7 +895,7 @@ impl RouteEnds {
 
     pub(crate) fn has_ended(&self, shared: &Shared) -> bool {
         let active = shared.core.epoch();
-        self.epoch() < active || (self.epoch() == active && shared.core.is_closed())
+        self.epoch() < active || (self.epoch() == active && shared.core.controls.is_closed())
     }
 
     pub(crate) fn poll_take(

@@ -100,7 +100,9 @@ impl Policy<Arc<Request>, Outcome, BoxError> for RetryPolicy {
             .as_ref()
             .map_or(OutcomeClass::Indeterminate, classify);
         let should_retry = match class {
-            _ if request.recalled.load(Relaxed) || self.engine.lock().core.is_closed() => false,
+            _ if request.recalled.load(Relaxed) || self.engine.lock().core.controls.is_closed() => {
+                false
+            }
             // The request was never sent, so a retry is always safe.
             OutcomeClass::Unavailable if matches!(result, Ok(Outcome::Unavailable)) => true,
             OutcomeClass::Unavailable => idempotent,
@@ -171,7 +173,8 @@ impl Attempt {
         let mut acks = Vec::new();
         shared
             .core
-            .poll_source(self.id.0, &mut acks, &mut Vec::new());
+            .sources
+            .poll(self.id.0, &mut acks, &mut Vec::new());
         if let Some(ack) = acks.pop() {
             return Poll::Ready(ack.outcome);
         }

@@ -160,7 +160,7 @@ impl SourceHandle {
         let id = active.id;
         let mut collect = |shared: &mut Shared| {
             shared.register_source(id, cx.waker());
-            let backlog = shared.core.poll_source(id, out, &mut admitted);
+            let backlog = shared.core.sources.poll(id, out, &mut admitted);
             (backlog, shared.core.is_suspended())
         };
         // With nothing to admit, a poll needs no clock and wakes no task.
@@ -245,7 +245,7 @@ impl SourceHandle {
                 .core
                 .append_to_backlog(active.id, &mut active.pushed, now);
             let shed = shared.core.shed(active.id, keep, now);
-            active.backlog = shared.core.backlog(active.id);
+            active.backlog = shared.core.sources.backlog_size(active.id);
             shed
         });
         shed.unwrap_or(0)
@@ -350,6 +350,7 @@ impl SourceHandle {
                 .engine()
                 .lock()
                 .core
+                .sources
                 .set_full_window(active.id, full);
         }
     }
@@ -528,7 +529,7 @@ impl SourceHandle {
     ) -> (&'a crate::Engine, &'a mut ActiveSource) {
         let active = active.get_or_insert_with(|| {
             Box::new(ActiveSource {
-                id: ends.engine().lock().core.add_source(options),
+                id: ends.engine().lock().core.sources.add(options),
                 filter: (0, None),
                 pushed: VecDeque::new(),
                 backlog: (0, 0),

@@ -15,7 +15,7 @@ impl Engine {
     /// Locks the spool. Several locks can exist at once.
     #[must_use]
     pub fn lock_spool(&self) -> SpoolLock {
-        self.lock().core.spool_locks += 1;
+        self.lock().core.controls.lock_spool();
         SpoolLock(self.clone())
     }
 
@@ -56,6 +56,7 @@ impl SpoolLock {
 
 impl Drop for SpoolLock {
     fn drop(&mut self) {
-        self.0.update(|shared, _| shared.core.spool_locks -= 1);
+        self.0
+            .update(|shared, _| shared.core.controls.unlock_spool());
     }
 }

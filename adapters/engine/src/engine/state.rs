@@ -21,6 +21,7 @@
 
 mod admit;
 mod complete;
+mod controls;
 mod dead_letters;
 mod dispatch;
 mod evidence;
@@ -58,6 +59,8 @@ use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
 pub(crate) use self::complete::{OutcomeClass, action, classify};
+pub(crate) use self::controls::Pause;
+use self::controls::{Controls, Phase};
 use self::dead_letters::PendingDeadLetters;
 use self::evidence::RouteEvidence;
 use self::keys::Keys;
@@ -83,7 +86,6 @@ use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
 use super::guarantee::Guarantee;
 use super::settings::{Ordering, RouteSettings, SpoolPlan, WhenSlow};
-use super::sink::SendMode;
 use super::store::SpoolContents;
 use super::{ConnectionState, Span, SpanEvent};
 use crate::engine::ack::AckTag;
@@ -138,12 +140,9 @@ pub(crate) struct RouteCore {
     /// activation.
     epoch: u64,
     sink: SinkState,
-    phase: Phase,
-    controls: Controls,
-    /// Whether the route is halted because a message was undeliverable.
-    halted: bool,
+    pub(super) controls: Controls,
 
-    sources: Sources,
+    pub(super) sources: Sources,
     entries: Entries,
     open_requests: OpenRequests,
     /// Queued messages, except those in the queue of their key.
@@ -176,8 +175,6 @@ pub(crate) struct RouteCore {
     behind: Option<Behind>,
     /// The sites that had more than their share of the skipped rows at the last tick.
     crowding_sites: Vec<Sender>,
-    /// The number of [`SpoolLock`](super::SpoolLock)s.
-    pub(super) spool_locks: usize,
 
     throttle: Throttle,
     dedup: Option<DedupCache>,
@@ -192,42 +189,6 @@ pub(crate) struct RouteCore {
     latency: LatencyRecorder,
     attempt_time: LatencyRecorder,
     activity: Activity,
-}
-
-/// The restrictions that the gateway has put on a route. They outlast its configurations.
-#[derive(Debug, Default)]
-struct Controls {
-    pause: Pause,
-    shutdown: Shutdown,
-    /// Whether the route is about to close, so that its sink must not wait for fuller batches.
-    is_flushing: bool,
-    is_retiring: bool,
-    /// The reason why the destination counts as disconnected, whatever its state is.
-    hold: Option<&'static str>,
-    /// Whether a window of the destination's replies is undelivered.
-    awaits_replies: bool,
-    /// A lower limit on the number of messages in memory, set under memory pressure.
-    memory_limit: Option<usize>,
-}
-
-/// What a pause stops.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pause {
-    #[default]
-    Nothing,
-    /// The route admits no messages and reads none from its spool, but delivers those in memory.
-    Input,
-    /// The route sends nothing either.
-    Everything,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    Running,
-    /// The route is about to close. The spool is no longer read.
-    Draining,
-    /// The route has no messages in memory and admits none.
-    Closed,
 }
 
 /// The state that a sink has reported for its destination.
@@ -448,9 +409,7 @@ impl RouteCore {
             planned_ordering: Ordering::None,
             epoch: 0,
             sink: SinkState::default(),
-            phase: Phase::Closed,
             controls: Controls::default(),
-            halted: false,
             sources: Sources::default(),
             entries: Entries::default(),
             open_requests: OpenRequests::default(),
@@ -474,7 +433,6 @@ impl RouteCore {
             unspooled_keys: FxHashSet::default(),
             behind: None,
             crowding_sites: Vec::new(),
-            spool_locks: 0,
             throttle: Throttle::default(),
             dedup: None,
             reports: Reports::default(),
@@ -547,7 +505,7 @@ impl RouteCore {
         self.correct_times(|_| {});
         self.epoch = epoch;
         self.reset_evidence();
-        self.phase = Phase::Running;
+        self.controls.phase = Phase::Running;
         self.controls.is_flushing = false;
         // To keep the order, the new sink waits for the outcomes of the old one.
         self.window.start_handover(now);
@@ -564,17 +522,15 @@ impl RouteCore {
         self.change_connection(|core| core.controls.hold = reason, now);
     }
 
-    pub(crate) const fn set_awaits_replies(&mut self, awaits_replies: bool) {
-        self.controls.awaits_replies = awaits_replies;
-    }
-
     /// See [`Engine::pending_range`](super::Engine::pending_range).
     pub(crate) fn pending_range(&self) -> Option<std::ops::Range<u64>> {
         let in_memory = self.entries.iter().map(|(_, entry)| entry.seq);
         let next_seq = self.spool.next_seq();
         let on_disk = (self.backlog.messages() > 0).then(|| self.spool.first_seq());
         let first = in_memory.chain(on_disk).min();
-        let is_known = self.phase == Phase::Running && !self.is_paused() && self.spool_locks == 0;
+        let is_known = self.controls.phase == Phase::Running
+            && !self.controls.is_paused()
+            && !self.controls.is_spool_locked();
         is_known.then_some(first.unwrap_or(next_seq)..next_seq)
     }
 
@@ -624,17 +580,9 @@ impl RouteCore {
         self.release_reports(None, now);
     }
 
-    /// See [`Engine::drain`](super::Engine::drain).
-    pub(crate) fn drain(&mut self) {
-        self.controls.is_flushing = true;
-        if self.phase == Phase::Running {
-            self.phase = Phase::Draining;
-        }
-    }
-
     /// Admits the messages that fit and arms the timers. Call this after every other change.
     pub(crate) fn settle(&mut self, now: Instant) {
-        if self.phase == Phase::Draining || self.controls.is_retiring {
+        if self.controls.phase == Phase::Draining || self.controls.is_retiring {
             self.release_reports(None, now);
         }
         // Keys change with the ordering, so with messages left, a new one could pass one of its topic.
@@ -664,39 +612,12 @@ impl RouteCore {
         self.epoch
     }
 
-    /// Returns whether a pause stops at least the input.
-    pub(crate) fn is_paused(&self) -> bool {
-        self.controls.pause != Pause::Nothing
-    }
-
-    pub(crate) fn send_mode(&self) -> SendMode {
-        if self.controls.pause == Pause::Everything {
-            SendMode::Paused
-        } else if self.controls.is_flushing {
-            SendMode::Flush
-        } else {
-            SendMode::Normal
-        }
-    }
-
-    pub(crate) const fn is_retiring(&self) -> bool {
-        self.controls.is_retiring
-    }
-
-    pub(crate) const fn is_halted(&self) -> bool {
-        self.halted
-    }
-
-    pub(crate) fn is_closed(&self) -> bool {
-        self.phase == Phase::Closed
-    }
-
     /// Returns whether sources that read a queue should stop consuming.
     pub(crate) fn is_suspended(&self) -> bool {
-        self.is_paused()
+        self.controls.is_paused()
             || self.controls.is_retiring
             || self.outage.is_suspended()
-            || self.is_closed()
+            || self.controls.is_closed()
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -745,11 +666,6 @@ impl RouteCore {
 
     pub(crate) const fn histograms(&self) -> [&LatencyCounts; 2] {
         [&self.latency.counts, &self.attempt_time.counts]
-    }
-
-    /// Returns the next source that has something new to poll.
-    pub(crate) fn poll_notified(&mut self) -> Option<SourceId> {
-        self.sources.poll_notified()
     }
 
     /// Raises the route's ordering to the one that a message was stored under.

@@ -394,7 +394,14 @@ impl Splitter {
                 break;
             }
         }
-        let lost = self.handle.ends.engine().lock().core.abandoned_outcome();
+        let lost = self
+            .handle
+            .ends
+            .engine()
+            .lock()
+            .core
+            .controls
+            .abandoned_outcome();
         self.remove(|message| !message.envelope.is_kept_by_source(), &lost);
     }
 }

@@ -8,10 +8,10 @@ use tokio::time::Instant;
 use super::sender::key_of;
 use super::spill::{SPOOL_AFTER, SpoolReason};
 use super::{
-    ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row, SourceId,
-    SourceOptions, State, classify,
+    ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, RouteCore, Row, SourceId, SourceOptions,
+    State, classify,
 };
-use crate::engine::ack::{Ack, AckAction};
+use crate::engine::ack::AckAction;
 use crate::engine::counters::MessageKind;
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::Overflow;
@@ -48,10 +48,6 @@ pub(super) struct Applicant<'a> {
 }
 
 impl RouteCore {
-    pub(crate) fn add_source(&mut self, options: SourceOptions) -> SourceId {
-        self.sources.add(options)
-    }
-
     pub(crate) fn set_source_options(
         &mut self,
         id: SourceId,
@@ -65,16 +61,11 @@ impl RouteCore {
         self.admit_backlogs(now);
     }
 
-    /// Records the size of a source's window while that is full.
-    pub(crate) fn set_full_window(&mut self, id: SourceId, size: Option<usize>) {
-        self.sources.set_full_window(id, size);
-    }
-
     /// Removes a source and discards its backlog. Its admitted messages are still delivered.
     pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
         self.store_backlog(id, now);
         let source = self.sources.remove(id);
-        let lost = self.abandoned_outcome();
+        let lost = self.controls.abandoned_outcome();
         for message in source.backlog {
             if !message.envelope.is_kept_by_source() {
                 self.discard(1, message.envelope.payload.len() as u64, &lost, now);
@@ -86,14 +77,6 @@ impl RouteCore {
         if source.entries > 0 {
             self.entries.detach_source(id);
         }
-    }
-
-    /// Returns the outcome of a message that is lost because its source has ended.
-    pub(crate) const fn abandoned_outcome(&self) -> Outcome {
-        Outcome::Dropped(match self.phase {
-            Phase::Running => DropCause::QueueFull,
-            Phase::Draining | Phase::Closed => DropCause::Shutdown,
-        })
     }
 
     /// Moves `batch` to the end of a source's backlog, and admits what fits.
@@ -119,23 +102,6 @@ impl RouteCore {
         self.admit_backlogs(now);
     }
 
-    /// Takes a source's acknowledgements and admitted requests, and returns its backlog.
-    pub(crate) fn poll_source(
-        &mut self,
-        id: SourceId,
-        acks: &mut Vec<Ack>,
-        requests: &mut Vec<PendingMessage>,
-    ) -> (usize, usize) {
-        self.sources.poll(id, acks, requests);
-        self.backlog(id)
-    }
-
-    /// Returns the number and the size of the messages in a source's backlog.
-    pub(crate) fn backlog(&self, id: SourceId) -> (usize, usize) {
-        let source = &self.sources[id];
-        (source.backlog.len(), source.backlog_bytes)
-    }
-
     /// Counts messages that never became entries.
     pub(crate) fn discard(&mut self, messages: u64, bytes: u64, outcome: &Outcome, now: Instant) {
         self.activity.record_input(now);
@@ -155,7 +121,7 @@ impl RouteCore {
         // A source that keeps nothing is about to end.
         let outcome = if keep == 0 {
             self.store_backlog(id, now);
-            self.abandoned_outcome()
+            self.controls.abandoned_outcome()
         } else {
             Outcome::Dropped(DropCause::QueueFull)
         };
@@ -245,7 +211,7 @@ impl RouteCore {
     /// Admits messages until one has to wait. Sources are served round-robin, one message each.
     pub(super) fn admit_backlogs(&mut self, now: Instant) {
         let mut passed = 0;
-        while passed < self.sources.blocked().len() {
+        while passed < self.sources.blocked_count() {
             let admission = match self.next_admission(now) {
                 Admission::Displace(size) if self.drop_oldest(size, now) => Admission::Queue,
                 Admission::Displace(_) => Admission::Finish(Outcome::Dropped(DropCause::QueueFull)),
@@ -276,11 +242,11 @@ impl RouteCore {
         if self.epoch == 0 {
             return Admission::Wait;
         }
-        if self.phase == Phase::Closed || self.controls.shutdown.returns(message, &self.settings) {
+        if self.controls.is_closed() || self.controls.shutdown.returns(message, &self.settings) {
             return Admission::Finish(Outcome::Unavailable);
         }
         // The holder of a lock may renumber the rows, so no sequence number may be assigned.
-        if self.spool_locks > 0 {
+        if self.controls.is_spool_locked() {
             return Admission::Wait;
         }
         let is_held = self.holds_back(options);
@@ -496,7 +462,7 @@ impl RouteCore {
 
     /// Returns whether the route takes no messages until an operator acts.
     pub(super) fn is_stopped(&self) -> bool {
-        self.is_paused() || self.halted || self.dead_letters.is_store_full()
+        self.controls.is_paused() || self.controls.halted || self.dead_letters.is_store_full()
     }
 
     pub(super) fn admit(
@@ -600,7 +566,7 @@ impl RouteCore {
         if self.is_behind(now) || !self.spool.is_drained() {
             message.sender = message.sender.at_most_once();
         }
-        let id = self.add_source(SourceOptions::default());
+        let id = self.sources.add(SourceOptions::default());
         let index = self.insert(message, Some(id), self.spool.next_seq(), now);
         self.spool.bypass();
         let entry = &mut self.entries[index];
@@ -612,7 +578,10 @@ impl RouteCore {
         };
         entry.timeout_at = Some(deadline);
         self.may_expire = true;
-        if self.is_closed() || self.spool_locks > 0 || self.settings.requests.is_none() {
+        if self.controls.is_closed()
+            || self.controls.is_spool_locked()
+            || self.settings.requests.is_none()
+        {
             self.finish(index, Outcome::Unavailable, now);
         } else {
             self.enqueue(index, now);

@@ -474,7 +474,7 @@ impl RouteCore {
         self.window.clear();
         self.replies = PendingReplies::default();
         self.overdue_ticks = OverdueTicks::default();
-        self.halted = false;
+        self.controls.halted = false;
         if let Some(dedup) = &mut self.dedup {
             dedup.forget_in_flight();
         }
@@ -493,7 +493,7 @@ impl RouteCore {
         self.spool.restart(first_row..0);
         self.calls.rewind();
         if !reopen {
-            self.phase = Phase::Closed;
+            self.controls.phase = Phase::Closed;
         }
         self.sources.notify_all();
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::turns::Rank;
-use super::{Pause, Phase, RouteCore, State};
+use super::{RouteCore, State};
 use crate::engine::dedup::DedupId;
 use crate::engine::settings::Lifetime;
 use crate::engine::sink::{Delivery, DeliveryId};
@@ -76,13 +76,7 @@ impl RouteCore {
         } else {
             self.settings.max_in_flight
         };
-        self.window.is_open(max_in_flight)
-            && self.replies.has_room()
-            && !self.halted
-            && self.controls.pause != Pause::Everything
-            && self.controls.hold.is_none()
-            && !self.controls.awaits_replies
-            && self.phase != Phase::Closed
+        self.window.is_open(max_in_flight) && self.replies.has_room() && self.controls.may_send()
     }
 
     /// Returns the message that is sent next. Retries of failing keys take turns with the others.

@@ -88,7 +88,7 @@ impl RouteCore {
         if unread.is_none() && keys.needs_refill.is_empty() && keys.needs_retry_row.is_empty() {
             return None;
         }
-        if !self.is_delivering() || self.spool_locks > 0 {
+        if !self.is_delivering() || self.controls.is_spool_locked() {
             return None;
         }
         let free_slots = self.slots().saturating_sub(self.used_slots());
@@ -121,7 +121,7 @@ impl RouteCore {
 
     /// Returns whether messages may move from the spool to the sink.
     pub(super) fn is_delivering(&self) -> bool {
-        self.phase == Phase::Running && !self.is_paused() && self.is_connected()
+        self.controls.phase == Phase::Running && !self.controls.is_paused() && self.is_connected()
     }
 
     /// Chooses the rows of a read. Returns them, the request for the store, and its most bytes.

@@ -77,8 +77,8 @@ impl RouteCore {
 
     /// Halts the route, and keeps the undeliverable message until `resume`.
     fn halt_at(&mut self, index: usize, cause: DropCause, reason: Reason, now: Instant) {
-        if !self.halted {
-            self.halted = true;
+        if !self.controls.halted {
+            self.controls.halted = true;
             error!(code = "RTE009", route = %self.name, %cause, %reason,
                 "route stopped at an undeliverable message");
         }
@@ -157,7 +157,7 @@ impl RouteCore {
     /// Resumes a halted route, and retries the message that halted it if possible.
     pub(crate) fn resume(&mut self, now: Instant) {
         self.advance_clock(now);
-        self.halted = false;
+        self.controls.halted = false;
         for PendingDeadLetter { index, letter, .. } in self.dead_letters.take_halted() {
             match letter.cause {
                 // The adapter still has the message and can try again.

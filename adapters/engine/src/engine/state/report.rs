@@ -109,7 +109,7 @@ impl RouteCore {
         let is_kept = |index: usize| self.entries[index].guarantee.is_kept();
         let is_weaker = held.is_some_and(|(_, held)| !is_kept(index) && is_kept(held));
         let is_forced = sample.is_forced || is_early;
-        let may_wait = !is_forced && self.phase == Phase::Running;
+        let may_wait = !is_forced && self.controls.phase == Phase::Running;
         if is_due || is_weaker || !may_wait {
             self.release_held(topic, now);
         }

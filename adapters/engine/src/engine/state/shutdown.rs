@@ -72,15 +72,9 @@ impl Entry {
 }
 
 impl RouteCore {
-    /// See [`Engine::stop`](crate::Engine::stop).
-    pub(crate) fn stop(&mut self) {
-        self.drain();
-        self.controls.shutdown = Shutdown::Delivering;
-    }
-
     /// See [`Engine::start_storing`](crate::Engine::start_storing).
     pub(crate) fn start_storing(&mut self) {
-        self.drain();
+        self.controls.drain();
         self.controls.shutdown = Shutdown::Storing;
         self.set_pause(Pause::Everything);
     }
@@ -121,7 +115,7 @@ impl RouteCore {
         let shutdown = self.controls.shutdown;
         let settings = &self.settings;
         let is_stored = |message: &PendingMessage| shutdown.stores_pending(message, settings);
-        let may_admit = self.phase == Phase::Draining && self.spool_locks == 0;
+        let may_admit = self.controls.phase == Phase::Draining && !self.controls.is_spool_locked();
         if !may_admit || !self.sources[id].backlog.iter().any(is_stored) {
             return;
         }

@@ -13,7 +13,7 @@ use crate::message::outcome::Outcome;
 
 /// The sources of a route. Other modules can read a [`Source`], but not change it.
 #[derive(Debug, Default)]
-pub(super) struct Sources {
+pub(crate) struct Sources {
     slab: Slab<Source>,
     /// Exactly the sources with a backlog, each once, in round-robin order.
     blocked: VecDeque<SourceId>,
@@ -24,7 +24,7 @@ pub(super) struct Sources {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Source {
+pub(crate) struct Source {
     pub(super) options: SourceOptions,
     pub(super) backlog: VecDeque<PendingMessage>,
     pub(super) backlog_bytes: usize,
@@ -48,7 +48,7 @@ impl Source {
 }
 
 impl Sources {
-    pub(super) fn add(&mut self, options: SourceOptions) -> SourceId {
+    pub(crate) fn add(&mut self, options: SourceOptions) -> SourceId {
         self.slab.insert(Source {
             options,
             ..Source::default()
@@ -81,6 +81,10 @@ impl Sources {
     /// Returns the sources that have a backlog.
     pub(super) fn blocked(&self) -> impl ExactSizeIterator<Item = &Source> {
         self.blocked.iter().map(|id| &self.slab[*id])
+    }
+
+    pub(crate) fn blocked_count(&self) -> usize {
+        self.blocked.len()
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -199,7 +203,8 @@ impl Sources {
         source.window_use.on_arrival(source.entries);
     }
 
-    pub(super) fn set_full_window(&mut self, id: SourceId, size: Option<usize>) {
+    /// Records the size of a source's window while that is full.
+    pub(crate) fn set_full_window(&mut self, id: SourceId, size: Option<usize>) {
         self.slab[id].window_use.known_full = size;
     }
 
@@ -220,20 +225,28 @@ impl Sources {
         self.notify(id);
     }
 
-    /// Takes a source's acknowledgements and admitted requests.
-    pub(super) fn poll(
+    /// Takes a source's acknowledgements and admitted requests, and returns the size of its backlog.
+    pub(crate) fn poll(
         &mut self,
         id: SourceId,
         acks: &mut Vec<Ack>,
         requests: &mut Vec<PendingMessage>,
-    ) {
+    ) -> (usize, usize) {
         let source = &mut self.slab[id];
         source.is_notified = false;
         acks.append(&mut source.acks);
         requests.append(&mut source.requests);
+        self.backlog_size(id)
     }
 
-    pub(super) fn poll_notified(&mut self) -> Option<SourceId> {
+    /// Returns the number and the size of the messages in a source's backlog.
+    pub(crate) fn backlog_size(&self, id: SourceId) -> (usize, usize) {
+        let source = &self.slab[id];
+        (source.backlog.len(), source.backlog_bytes)
+    }
+
+    /// Returns the next source that has something new to poll.
+    pub(crate) fn poll_notified(&mut self) -> Option<SourceId> {
         loop {
             let id = self.notified.pop()?;
             if let Some(source) = self.slab.get_mut(id)

@@ -84,7 +84,7 @@ impl RouteCore {
         let settings = &self.settings;
         let when_slow = self.when_slow(entry);
         let source_asks = when_slow == WhenSlow::Spool && settings.blocks(&entry.envelope);
-        let is_lost_at_exit = self.phase == Phase::Draining && !entry.redelivers();
+        let is_lost_at_exit = self.controls.phase == Phase::Draining && !entry.redelivers();
         let key = self.keys.table.get(&entry.key);
         let blocks_others = key.is_some_and(Key::blocks_others)
             || unanswered.contains(&entry.key)
@@ -119,8 +119,8 @@ impl RouteCore {
     /// route is stopped.
     pub(super) fn must_not_wait(&self, message: &PendingMessage, options: SourceOptions) -> bool {
         // The route is about to close without admitting a message that only the gateway has.
-        let would_be_lost = self.phase == Phase::Draining
-            && (self.is_paused() || self.halted || !self.is_connected())
+        let would_be_lost = self.controls.phase == Phase::Draining
+            && (self.controls.is_paused() || self.controls.halted || !self.is_connected())
             && message.is_only_copy(&self.settings);
         let is_asked = match options.when_slow {
             WhenSlow::AsPlanned => self.settings.spool.while_stopped,

@@ -151,7 +151,7 @@ impl Activity {
 impl RouteCore {
     pub(crate) fn progress(&self, now: Instant) -> Progress {
         let disconnected_at = self.outage.disconnected_at;
-        if self.is_paused() || disconnected_at.is_some_and(|at| at + DOWN_AFTER <= now) {
+        if self.controls.is_paused() || disconnected_at.is_some_and(|at| at + DOWN_AFTER <= now) {
             return Progress::Down;
         }
         let activity = &self.activity;
@@ -245,10 +245,10 @@ impl RouteCore {
     /// Returns the problems that stop the whole route.
     fn outages(&self, source: &(ConnectionState, Instant)) -> Vec<Status> {
         let mut problems = Vec::new();
-        if self.is_paused() {
+        if self.controls.is_paused() {
             problems.push(Status::new(Paused, PAUSED, None));
         }
-        if self.halted {
+        if self.controls.halted {
             let (since, error) = self.activity.last_failure.clone().unzip();
             let reason = error.unwrap_or_default().map_text(|error| format!(
 "stopped at an undeliverable message ({error}); retry it with `routes dead replay`"));
@@ -390,9 +390,5 @@ impl RouteCore {
     /// See [`Engine::main_sender`](crate::Engine::main_sender).
     pub(crate) fn main_sender(&self) -> Option<&str> {
         self.backlog.main_sender()
-    }
-
-    pub(crate) fn blocked_sources(&self) -> usize {
-        self.sources.blocked().len()
     }
 }

@@ -120,7 +120,7 @@ impl RouteCore {
     pub(super) fn needs_ticks(&self) -> bool {
         let may_suspend = self.outage.disconnected_at.is_some() && !self.outage.was_suspended;
         let may_suspend =
-            may_suspend && !self.consumes_during_outage() && self.phase == Phase::Running;
+            may_suspend && !self.consumes_during_outage() && self.controls.phase == Phase::Running;
         !self.entries.is_empty()
             || self.spool.has_skipped()
             || may_suspend
@@ -165,7 +165,7 @@ impl RouteCore {
             self.clock.active_at = now;
         }
         let from = std::mem::replace(&mut self.clock.updated_at, now);
-        if self.settings.timeout.is_some() && self.is_connected() && !self.halted {
+        if self.settings.timeout.is_some() && self.is_connected() && !self.controls.halted {
             let until = now.min(self.clock.active_at + SINK_IDLE);
             self.clock.elapsed += until.saturating_duration_since(from);
         }

@@ -486,7 +486,7 @@ impl World {
     /// Lets the route react to a change, and records its output.
     fn settle(&mut self) {
         self.core.settle(self.now);
-        while self.core.poll_notified().is_some() {}
+        while self.core.sources.poll_notified().is_some() {}
         self.poll_store();
         let has_settled = self.poll_acks();
         let counters = self.core.counters();
@@ -519,7 +519,7 @@ impl World {
             bytes: self.rows.len() as u64 * 8,
         };
         self.core = RouteCore::new("r".into(), Some(spool), SMALL_LIMITS, self.now);
-        self.source = self.core.add_source(self.options);
+        self.source = self.core.sources.add(self.options);
         self.counted = (0, 0);
         self.is_asked_to_stop = false;
         self.recalled_at = None;
@@ -544,7 +544,7 @@ impl World {
 
     fn shut_down(&mut self) {
         self.record(Event::Operator(OperatorEvent::ShuttingDown));
-        self.core.stop();
+        self.core.controls.stop();
         self.advance(Duration::from_secs(1));
         self.core.start_storing();
         self.settle();

@@ -181,7 +181,8 @@ impl World {
     pub(super) fn poll_acks(&mut self) -> bool {
         let mut acks = Vec::new();
         self.core
-            .poll_source(self.source, &mut acks, &mut Vec::new());
+            .sources
+            .poll(self.source, &mut acks, &mut Vec::new());
         for ack in &acks {
             let settlement = match (ack.action, &ack.outcome) {
                 (AckAction::Requeue, _) => Settlement::Returned,
@@ -226,7 +227,7 @@ impl World {
     pub(super) fn reset_source(&mut self) {
         self.recall();
         self.core.remove_source(self.source, self.now);
-        self.source = self.core.add_source(self.options);
+        self.source = self.core.sources.add(self.options);
         self.close_consumer();
     }
 
