@@ -11,7 +11,7 @@
 //! Every admitted message gets a sequence number, which orders its key and its sender. Messages wait in
 //! one queue until their ordering key needs special treatment, for example after a failure. The key
 //! then gets its own queue (see [`keys`]), so that it does not hold up other keys. Senders
-//! take [`turns`], and share the [`room`].
+//! take [`turns`], and share the [buffer](BufferShares).
 //!
 //! An *entry* is a message in memory, and a *row* is its copy in the on-disk spool.
 //!
@@ -20,6 +20,7 @@
 //! moves to disk. [`spool`] keeps the order there, and [`read`] brings it back.
 
 mod admit;
+mod buffer_shares;
 mod complete;
 mod controls;
 mod dead_letters;
@@ -36,7 +37,6 @@ mod reject;
 mod replies;
 mod report;
 mod retry;
-mod room;
 mod rows;
 mod saturation;
 mod sender;
@@ -58,13 +58,14 @@ use std::time::Duration;
 use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
+use self::buffer_shares::{Amount, BufferShares, Usage};
 pub(crate) use self::complete::{OutcomeClass, action, classify};
 pub(crate) use self::controls::Pause;
 use self::controls::{Controls, Phase};
 use self::dead_letters::PendingDeadLetters;
 use self::evidence::RouteEvidence;
 use self::keys::Keys;
-use self::memory::{Entries, OpenRequests};
+use self::memory::Entries;
 use self::order::{Confirmation, SendLists, SendOrder};
 use self::read::RetryBudget;
 use self::replies::PendingReplies;
@@ -144,7 +145,10 @@ pub(crate) struct RouteCore {
 
     pub(super) sources: Sources,
     entries: Entries,
-    open_requests: OpenRequests,
+    /// The requests that were admitted and have not finished. A request also has an entry during
+    /// each attempt, whose size is 0.
+    open_requests: Amount,
+    shares: BufferShares,
     /// Queued messages, except those in the queue of their key.
     ready: Turns,
     keys: Keys,
@@ -173,8 +177,6 @@ pub(crate) struct RouteCore {
     unspooled_keys: FxHashSet<u64>,
     /// Set if the route has fallen behind its sources.
     behind: Option<Behind>,
-    /// The sites that had more than their share of the skipped rows at the last tick.
-    crowding_sites: Vec<Sender>,
 
     throttle: Throttle,
     dedup: Option<DedupCache>,
@@ -289,8 +291,7 @@ struct Entry {
     /// See [`turns`]. 0 until the entry is queued.
     turn: u64,
     guarantee: Guarantee,
-    /// Whether the message has passed the backlog.
-    is_passing: bool,
+    has_passed_backlog: bool,
     size: usize,
     state: State,
     row: Row,
@@ -402,17 +403,21 @@ impl RouteCore {
         activity.record_movement(now);
         counters.received = found.messages;
         counters.received_bytes = found.bytes;
+        let settings = RouteSettings::default();
+        let mut shares = BufferShares::default();
+        shares.configure(&settings);
         Self {
             name,
             limits,
-            settings: RouteSettings::default(),
+            settings,
             planned_ordering: Ordering::None,
             epoch: 0,
             sink: SinkState::default(),
             controls: Controls::default(),
             sources: Sources::default(),
             entries: Entries::default(),
-            open_requests: OpenRequests::default(),
+            open_requests: Amount::default(),
+            shares,
             ready: Turns::default(),
             keys: Keys::default(),
             window: SendWindow::default(),
@@ -432,7 +437,6 @@ impl RouteCore {
             has_unspooled_entries: false,
             unspooled_keys: FxHashSet::default(),
             behind: None,
-            crowding_sites: Vec::new(),
             throttle: Throttle::default(),
             dedup: None,
             reports: Reports::default(),
@@ -467,6 +471,7 @@ impl RouteCore {
         }
         let old = std::mem::replace(&mut self.settings, settings);
         let new = &self.settings;
+        self.shares.configure(new);
         if old.ordering != new.ordering || old.has_keys_per_peer != new.has_keys_per_peer {
             self.spool.forget_keys();
         }
@@ -541,7 +546,7 @@ impl RouteCore {
     }
 
     pub(crate) const fn set_memory_limit(&mut self, messages: Option<usize>) {
-        self.controls.memory_limit = messages;
+        self.shares.set_memory_limit(messages);
     }
 
     /// Lets `correct` change each message in memory, and then computes its timeout again.
@@ -563,12 +568,15 @@ impl RouteCore {
 
     /// See [`Engine::undelivered`](super::Engine::undelivered).
     pub(crate) fn undelivered(&self) -> u64 {
-        let is_passing = |entry: &Entry| {
+        let may_be_interrupted = |entry: &Entry| {
             matches!(entry.state, State::InFlight { .. })
                 && entry.row == Row::None
                 && (entry.source.is_some() || !entry.guarantee.resends())
         };
-        let entries = self.entries.iter().filter(|(_, entry)| !is_passing(entry));
+        let entries = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| !may_be_interrupted(entry));
         let backlogs = self.sources.blocked().map(|source| source.backlog.len());
         let in_memory = entries.count() + backlogs.sum::<usize>();
         in_memory as u64 + self.backlog.messages()
@@ -640,19 +648,20 @@ impl RouteCore {
             Row::None => {
                 let is_stuck = entry.state == State::Queued && (is_paused || !self.is_connected());
                 let is_stored_later = shutdown.stores_entry(entry, &self.settings);
-                let is_given_up = entry.is_passing || (is_paused && shutdown != Shutdown::No);
+                let is_given_up =
+                    entry.has_passed_backlog || (is_paused && shutdown != Shutdown::No);
                 is_stuck && (is_given_up || (is_stored_later && entry.source.is_none()))
             }
         };
         let entries = self.entries.one_way().filter(|entry| !is_at_rest(entry));
-        entries.count() + self.open_requests.count()
+        entries.count() + self.open_requests.messages
     }
 
     pub(crate) fn counters(&self) -> Counters {
         let queued = self.entries.iter().map(|(_, entry)| entry);
         let queued = queued.filter(|entry| !matches!(entry.state, State::InFlight { .. }));
         let bytes: usize = queued.map(|entry| entry.envelope.payload.len()).sum();
-        let in_memory = self.entries.one_way().count() + self.open_requests.count();
+        let in_memory = self.entries.one_way().count() + self.open_requests.messages;
         let in_memory = in_memory.saturating_sub(self.window.in_flight());
         Counters {
             in_flight: self.window.in_flight() as u64,
@@ -666,6 +675,20 @@ impl RouteCore {
 
     pub(crate) const fn histograms(&self) -> [&LatencyCounts; 2] {
         [&self.latency.counts, &self.attempt_time.counts]
+    }
+
+    /// Returns the use of the buffer. Messages that wait for their row, that are exempt from the
+    /// limits or that `report` holds do not count.
+    fn usage(&self) -> Usage {
+        let (arriving, arriving_bytes) = self.spool.arriving();
+        let exempt = self.window.exempt_amount();
+        let held = self.reports.held_amount();
+        let bytes = self.entries.bytes() + self.open_requests.bytes;
+        Usage {
+            messages: self.entries.len() - arriving - exempt.messages - held.messages,
+            bytes: bytes - arriving_bytes - exempt.bytes - held.bytes,
+            has_several_senders: self.ready.has_several_senders(),
+        }
     }
 
     /// Raises the route's ordering to the one that a message was stored under.
@@ -705,12 +728,13 @@ impl RouteCore {
         } else {
             message.size + ENTRY_OVERHEAD
         };
+        self.shares.add(message.sender, size);
         self.entries.insert(Entry {
             key: key_of(&envelope, &self.settings),
             sender: message.sender,
             turn: 0,
             guarantee,
-            is_passing: false,
+            has_passed_backlog: false,
             envelope,
             seq,
             size,
@@ -737,5 +761,13 @@ impl RouteCore {
             has_timed_out: false,
             span: message.span,
         })
+    }
+
+    /// Undoes [`insert`](Self::insert).
+    fn remove(&mut self, index: usize) -> Entry {
+        let entry = self.entries.remove(index);
+        let has_passed = entry.has_passed_backlog;
+        self.shares.remove(entry.sender, entry.size, has_passed);
+        entry
     }
 }

@@ -22,7 +22,7 @@ use crate::metrics::RetryCause;
 pub(super) enum Admission {
     /// Leave it in the backlog.
     Wait,
-    /// Leave it in the backlog, and try the other sources. See [`room`](super::room).
+    /// Leave it in the backlog, and try the other sources. See [`BufferShares`](super::BufferShares).
     PassTurn,
     /// Queue it in memory.
     Queue,
@@ -251,8 +251,8 @@ impl RouteCore {
         }
         let is_held = self.holds_back(options);
         let size = message.size + ENTRY_OVERHEAD;
-        let exceeds_share = self.exceeds_share(message.sender);
-        let has_room = !exceeds_share && self.has_capacity(size);
+        let exceeds_share = self.shares.exceeds_share(message.sender, self.usage());
+        let has_room = !exceeds_share && self.shares.has_capacity(size, self.usage());
         let applicant = Applicant {
             message,
             options,
@@ -300,7 +300,7 @@ impl RouteCore {
 
     /// Decides on a message whose outcome is known. It needs memory only for its dead letter.
     fn admit_decided(&self, applicant: Applicant<'_>) -> Admission {
-        let bytes = self.buffered_bytes() + applicant.size;
+        let bytes = self.usage().bytes + applicant.size;
         let fits = applicant.options.replay || bytes <= self.settings.buffer_bytes;
         let max_writes = if fits { self.settings.max_in_flight } else { 1 };
         if self.dead_letters.len() >= max_writes.max(1) {
@@ -373,7 +373,7 @@ impl RouteCore {
         if !self.spool.has_capacity(applicant.size, max_bytes) {
             return Admission::Wait;
         }
-        if self.crowding_sites.contains(&applicant.message.sender) {
+        if self.shares.is_over_quota(applicant.message.sender) {
             return Admission::PassTurn;
         }
         Admission::Spill(reason)
@@ -395,7 +395,11 @@ impl RouteCore {
         match overflow {
             Overflow::Block | Overflow::Spill => Admission::Wait,
             // An at-most-once message does not wait for the spool.
-            _ if !applicant.exceeds_share && self.has_capacity(applicant.size) => Admission::Queue,
+            _ if !applicant.exceeds_share
+                && self.shares.has_capacity(applicant.size, self.usage()) =>
+            {
+                Admission::Queue
+            }
             Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
             _ if self.settings.is_protected(&applicant.message.envelope) => Admission::Wait,
             Overflow::DropOldest => Admission::Displace(applicant.size),
@@ -416,9 +420,9 @@ impl RouteCore {
                 Admission::Wait
             };
         }
-        let open = self.open_requests.count();
-        let bytes = self.buffered_bytes() + request.size + ENTRY_OVERHEAD;
-        let fits = open < self.slots() && (open == 0 || bytes <= self.settings.buffer_bytes);
+        let open = self.open_requests.messages;
+        let bytes = self.usage().bytes + request.size + ENTRY_OVERHEAD;
+        let fits = open < self.shares.slots() && (open == 0 || bytes <= self.settings.buffer_bytes);
         if fits || request.verdict.is_some() {
             return Admission::Queue;
         }
@@ -440,7 +444,11 @@ impl RouteCore {
         // The messages behind a part are still in the splitter, and may need the spool.
         let is_in_the_way = self.sources.has_reliable_backlog()
             || (message.envelope.is_part && (has_rows || !is_running));
-        if (is_in_the_way || has_rows) && self.can_pass(message.sender.at_most_once(), size) {
+        if (is_in_the_way || has_rows)
+            && self
+                .shares
+                .can_pass(message.sender.at_most_once(), size, self.usage())
+        {
             return Admission::Pass;
         }
         let may_get_room =
@@ -519,7 +527,8 @@ impl RouteCore {
                 self.spill(index, reason);
             }
             (Admission::Pass, None) => {
-                self.entries.set_passing(index);
+                self.entries[index].has_passed_backlog = true;
+                self.shares.add_passed(self.entries[index].size);
                 self.enqueue_new(index, now);
             }
             (
@@ -534,7 +543,7 @@ impl RouteCore {
 
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
     pub(super) fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
-        while !self.has_capacity(size) {
+        while !self.shares.has_capacity(size, self.usage()) {
             let waiting = self.keys.table.values().filter_map(|key| {
                 // Keep an accepted message while an earlier one of its key may be in flight. An
                 // earlier one that is only in the spool does not keep it.
@@ -552,7 +561,7 @@ impl RouteCore {
             self.dequeue(index, now);
             self.finish(index, Outcome::Dropped(DropCause::QueueFull), now);
         }
-        self.has_capacity(size)
+        self.shares.has_capacity(size, self.usage())
     }
 
     /// Queues one attempt of an admitted request. The returned source receives its outcome.

@@ -454,7 +454,7 @@ impl RouteCore {
             self.counters.finish(1, bytes, counted, kind);
         }
         self.acknowledge(index, action, outcome, now);
-        let entry = self.entries.remove(index);
+        let entry = self.remove(index);
         // A pending write may have created the row, even if it reported a failure.
         if entry.row != Row::None {
             self.calls.remove_row(entry.seq);
@@ -467,7 +467,7 @@ impl RouteCore {
         let mut first_row = u64::MAX;
         self.keys = Keys::default();
         self.ready = Turns::default();
-        self.crowding_sites.clear();
+        self.shares.set_over_quota(Vec::new());
         self.reports = Reports::default();
         self.send_lists.clear();
         self.dead_letters.clear();

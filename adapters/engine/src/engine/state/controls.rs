@@ -24,8 +24,6 @@ pub(crate) struct Controls {
     pub(super) hold: Option<&'static str>,
     /// Whether a window of the destination's replies is undelivered.
     pub(super) awaits_replies: bool,
-    /// A lower limit on the number of messages in memory, set under memory pressure.
-    pub(super) memory_limit: Option<usize>,
     /// The number of [`SpoolLock`](crate::engine::SpoolLock)s.
     spool_locks: usize,
 }

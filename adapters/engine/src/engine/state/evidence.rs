@@ -162,7 +162,7 @@ impl RouteCore {
             // After an outage, the spool's reader can get this far within a few retries.
             1
         } else if self.is_full()
-            || self.exceeds_share(sender)
+            || self.shares.exceeds_share(sender, self.usage())
             || key.is_some_and(|key| !self.may_spool_key(key))
         {
             ISOLATED_AFTER

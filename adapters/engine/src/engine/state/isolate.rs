@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::buffer_shares::{Amount, SHARE_OF_FREE};
 use super::evidence::PROBE_AFTER;
 use super::key_state::{Attempts, Wait, WaitCause};
 use super::keys::Key;
 use super::read::READ_ROWS;
-use super::room::SHARE_OF_FREE;
 use super::saturation::MIN_WINDOW;
 use super::spill::SPOOL_AFTER;
 use super::{ENTRY_OVERHEAD, Entry, RouteCore, Row, State};
@@ -28,8 +28,6 @@ const SPOOL_KEY_AFTER: Duration = Duration::from_secs(2);
 const LOOK_AHEAD_AFTER: Duration = Duration::from_secs(10);
 /// A key with fewer messages than this is assumed to leave room in its source's window.
 const FEW_MESSAGES: usize = 32;
-/// The first messages of waiting keys may take a quarter of the buffer.
-const WAITING_DIVISOR: usize = 4;
 
 impl RouteCore {
     /// Returns whether the source may have deliverable messages behind the waiting ones. If not, a
@@ -143,17 +141,16 @@ impl RouteCore {
     pub(super) fn unload_waiting(&mut self, now: Instant) {
         let mut unloaded = Vec::new();
         let mut firsts = Vec::new();
-        let mut waiting_keys = 0;
-        let mut waiting_bytes = 0;
+        let mut waiting = Amount::default();
         for key in self.keys.table.values() {
             let Some(wait) = key.wait() else {
                 continue;
             };
-            waiting_keys += 1;
+            waiting.messages += 1;
             let Some((_, first)) = key.queue.front() else {
                 continue;
             };
-            waiting_bytes += self.entries[first].size;
+            waiting.bytes += self.entries[first].size;
             if !wait.has_lasted(SPOOL_AFTER, now) {
                 continue;
             }
@@ -172,9 +169,7 @@ impl RouteCore {
                 firsts.push(first);
             }
         }
-        let is_crowded = waiting_keys > (self.slots() / WAITING_DIVISOR).max(1)
-            || waiting_bytes > self.settings.buffer_bytes / WAITING_DIVISOR;
-        if !is_crowded {
+        if !self.shares.exceeds_waiting_share(waiting) {
             firsts.clear();
         }
         for index in unloaded.into_iter().rev().chain(firsts) {
@@ -193,9 +188,8 @@ impl RouteCore {
             key.queue.remove(entry.seq);
             self.unload_and_skip(index, now);
         }
-        // A site keeps its messages while it waits. A device would lose them.
-        self.crowding_sites = self.spool.crowding_senders(SHARE_OF_FREE);
-        self.crowding_sites.retain(|sender| sender.is_site());
+        let senders = self.spool.senders_over_share(SHARE_OF_FREE);
+        self.shares.set_over_quota(senders);
     }
 
     /// Returns whether more messages are needed to tell the cause of an uncertain failure.
@@ -215,7 +209,11 @@ impl RouteCore {
             .into_iter()
             .chain(unread)
             .max();
-        next.is_some_and(|size| !self.has_capacity(size.saturating_add(ENTRY_OVERHEAD)))
+        next.is_some_and(|size| {
+            !self
+                .shares
+                .has_capacity(size.saturating_add(ENTRY_OVERHEAD), self.usage())
+        })
     }
 
     /// Makes room in a full route by dropping the older half of the at-most-once messages that wait
@@ -263,8 +261,9 @@ impl RouteCore {
             let entry = &self.entries[index];
             let can_leave_memory = entry.row != Row::None && self.spool.has_room_for_rows();
             is_spool_full
-                || self.crowding_sites.contains(&entry.sender)
-                || (!can_leave_memory && (is_full || self.exceeds_share(entry.sender)))
+                || self.shares.is_over_quota(entry.sender)
+                || (!can_leave_memory
+                    && (is_full || self.shares.exceeds_share(entry.sender, self.usage())))
         };
         let mut oldest = Vec::new();
         for key in self.keys.table.values() {

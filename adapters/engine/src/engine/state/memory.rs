@@ -1,11 +1,9 @@
-//! The messages and requests that a route holds in memory, with their total size.
+//! The messages that a route holds in memory, with their total size.
 
 use std::ops::{Index, IndexMut};
 
-use rustc_hash::FxHashMap;
 use slab::Slab;
 
-use super::sender::Sender;
 use super::{Entry, SourceId};
 
 /// The messages in memory. The index of a removed entry is reused.
@@ -14,21 +12,12 @@ pub(super) struct Entries {
     slab: Slab<Entry>,
     /// The sum of all `Entry::size`.
     bytes: usize,
-    /// The number and size of the entries of each [counted](Sender::is_counted) sender that has any.
-    senders: FxHashMap<Sender, (usize, usize)>,
-    /// The number and size of the entries that have passed the backlog.
-    passing: (usize, usize),
 }
 
 impl Entries {
     #[inline]
     pub(super) fn insert(&mut self, entry: Entry) -> usize {
         self.bytes += entry.size;
-        if entry.sender.is_counted() {
-            let (messages, bytes) = self.senders.entry(entry.sender).or_default();
-            *messages += 1;
-            *bytes += entry.size;
-        }
         self.slab.insert(entry)
     }
 
@@ -36,38 +25,7 @@ impl Entries {
     pub(super) fn remove(&mut self, index: usize) -> Entry {
         let entry = self.slab.remove(index);
         self.bytes -= entry.size;
-        if entry.is_passing {
-            self.passing.0 -= 1;
-            self.passing.1 -= entry.size;
-        }
-        if entry.sender.is_counted()
-            && let Some((messages, bytes)) = self.senders.get_mut(&entry.sender)
-        {
-            *messages -= 1;
-            *bytes -= entry.size;
-            if *messages == 0 {
-                self.senders.remove(&entry.sender);
-            }
-        }
         entry
-    }
-
-    /// Records that an entry passes the backlog.
-    pub(super) fn set_passing(&mut self, index: usize) {
-        let entry = &mut self.slab[index];
-        entry.is_passing = true;
-        self.passing.0 += 1;
-        self.passing.1 += entry.size;
-    }
-
-    /// Returns the number and size of the entries that have passed the backlog.
-    pub(super) const fn passing(&self) -> (usize, usize) {
-        self.passing
-    }
-
-    /// Returns the number and size of a sender's entries.
-    pub(super) fn of_sender(&self, sender: Sender) -> (usize, usize) {
-        self.senders.get(&sender).copied().unwrap_or_default()
     }
 
     /// Returns a bound for the number of entries, and for the steps of [`iter`](Self::iter).
@@ -140,34 +98,5 @@ impl IndexMut<usize> for Entries {
     #[inline]
     fn index_mut(&mut self, index: usize) -> &mut Entry {
         &mut self.slab[index]
-    }
-}
-
-/// The requests that were admitted and have not finished.
-///
-/// A request also has an entry during each attempt, whose size is 0.
-#[derive(Debug, Default)]
-pub(super) struct OpenRequests {
-    count: usize,
-    bytes: usize,
-}
-
-impl OpenRequests {
-    pub(super) const fn add(&mut self, size: usize) {
-        self.count += 1;
-        self.bytes += size;
-    }
-
-    pub(super) const fn remove(&mut self, size: usize) {
-        self.count -= 1;
-        self.bytes -= size;
-    }
-
-    pub(super) const fn count(&self) -> usize {
-        self.count
-    }
-
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
     }
 }

@@ -91,18 +91,13 @@ impl RouteCore {
         if !self.is_delivering() || self.controls.is_spool_locked() {
             return None;
         }
-        let free_slots = self.slots().saturating_sub(self.used_slots());
+        let usage = self.usage();
+        let is_sink_idle = self.is_sink_idle();
         let row_size = self.backlog.mean_bytes().saturating_add(ENTRY_OVERHEAD);
-        let fitting = self.room_for_backlog() / row_size;
-        let mut limit = free_slots.min(fitting).min(READ_ROWS);
-        // An empty route reads a row even if it is larger than the buffer.
-        if self.buffered_bytes() <= self.entries.passing().1 {
-            limit = limit.max(1);
-        }
+        let limit = self.shares.rows_to_read(row_size, is_sink_idle, usage);
+        let limit = limit.min(READ_ROWS);
         // Sources refill a full buffer at once, and it may be full of messages that wait for this row.
-        let may_overdraw = self.is_sink_idle()
-            || (self.buffered_bytes() <= self.settings.buffer_bytes
-                && self.used_slots() < self.slots().saturating_add(READ_ROWS));
+        let may_overdraw = is_sink_idle || !self.shares.is_overdrawn(READ_ROWS, usage);
         let has_retries = !keys.needs_retry_row.is_empty() && self.retry_budget.0 > 0;
         if has_retries && (limit > 0 || may_overdraw) {
             return Some(NextRead::Retries(limit.max(1)));
@@ -126,7 +121,9 @@ impl RouteCore {
 
     /// Chooses the rows of a read. Returns them, the request for the store, and its most bytes.
     pub(super) fn select_rows(&mut self, next: NextRead) -> (Selection, Rows, usize) {
-        let room = self.room_for_backlog();
+        let room = self
+            .shares
+            .room_for_backlog(self.is_sink_idle(), self.usage());
         let max_bytes = |rows: usize| room.saturating_sub(rows * ENTRY_OVERHEAD).max(1);
         let skipped = match next {
             NextRead::Unread(range, limit) => {

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::buffer_shares::Amount;
 use super::{PendingMessage, Phase, RouteCore, State};
 use crate::engine::ack::AckAction;
 use crate::message::outcome::Outcome;
@@ -31,7 +32,7 @@ pub(super) struct Reports {
     /// The topic of each held entry, by the end of its wait and its index.
     pub(super) held: BTreeMap<(Instant, usize), u128>,
     /// The size of the held entries. They do not count toward the buffer.
-    pub(super) held_bytes: usize,
+    held_bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -48,6 +49,15 @@ struct TopicState {
     held: Option<(Instant, usize)>,
     /// The number and index of the forwarded entries that may still be in memory without a row.
     forwarded: Vec<(u64, usize)>,
+}
+
+impl Reports {
+    pub(super) fn held_amount(&self) -> Amount {
+        Amount {
+            messages: self.held.len(),
+            bytes: self.held_bytes,
+        }
+    }
 }
 
 impl RouteCore {
@@ -94,7 +104,7 @@ impl RouteCore {
         let arrival = Duration::from_millis(arrival / 1_000_000);
         // Earlier messages of the topic may be on disk, with values that are unknown here.
         let skipped = self.spool.skipped(entry.key).front();
-        let is_only_topic = entry.is_passing && entry.envelope.ordering_key.is_none();
+        let is_only_topic = entry.has_passed_backlog && entry.envelope.ordering_key.is_none();
         let is_early = (self.spool.is_ahead(seq) && !is_only_topic)
             || skipped.is_some_and(|first| *first < seq);
 

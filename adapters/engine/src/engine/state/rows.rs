@@ -401,12 +401,14 @@ impl RouteCore {
             self.spool.take_arrival();
             return self.unload_and_skip(index, now);
         }
+        let usage = self.usage();
         let has_room = if position == Position::Next {
-            self.has_capacity(entry.size)
-                && !self.exceeds_share(entry.sender)
-                && (entry.size <= self.room_for_backlog() || self.is_sink_idle())
+            let is_sink_idle = self.is_sink_idle();
+            self.shares.has_capacity(entry.size, usage)
+                && !self.shares.exceeds_share(entry.sender, usage)
+                && (is_sink_idle || entry.size <= self.shares.room_for_backlog(is_sink_idle, usage))
         } else {
-            self.can_pass(entry.sender, entry.size)
+            self.shares.can_pass(entry.sender, entry.size, usage)
         };
         if is_in_line || is_skipped || !is_kept || !has_room || !self.is_delivering() {
             self.spool.leave_arrival();
@@ -414,7 +416,8 @@ impl RouteCore {
         }
         self.spool.take_arrival();
         if position == Position::MayPass {
-            self.entries.set_passing(index);
+            self.entries[index].has_passed_backlog = true;
+            self.shares.add_passed(self.entries[index].size);
         }
         self.enqueue_new(index, now);
     }
@@ -427,7 +430,7 @@ impl RouteCore {
             && self.settings.spool.when != Spooling::Always
             && let Some((arrival, Position::Next)) = self.spool.first_arrival()
             && self.is_delivering()
-            && self.has_capacity(arrival.size)
+            && self.shares.has_capacity(arrival.size, self.usage())
         {
             self.spool.take_arrival();
             if !self.entries[arrival.index].guarantee.is_kept() {
@@ -439,7 +442,7 @@ impl RouteCore {
 
     /// Drops an entry from memory, leaving only its row in the spool.
     pub(super) fn unload(&mut self, index: usize) {
-        let entry = self.entries.remove(index);
+        let entry = self.remove(index);
         // A row does not record that its message was sent, so the next delivery cannot count this.
         let is_in_flight = matches!(entry.state, State::InFlight { .. });
         if is_in_flight || entry.may_have_arrived || entry.accepted.is_some() {

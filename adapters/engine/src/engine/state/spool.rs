@@ -350,7 +350,7 @@ impl Spool {
     }
 
     /// Returns the senders that have more than `factor` times the skipped rows or keys that are left.
-    pub(super) fn crowding_senders(&self, factor: usize) -> Vec<Sender> {
+    pub(super) fn senders_over_share(&self, factor: usize) -> Vec<Sender> {
         let rows = self.skipped_rows - self.skipped.len();
         let max_rows = self.limits.rows.saturating_sub(rows) * factor;
         let max_keys = self.limits.keys.saturating_sub(self.skipped.len()) * factor;

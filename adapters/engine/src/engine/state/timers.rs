@@ -296,8 +296,10 @@ impl RouteCore {
 
     /// Returns whether a stalled route could admit, and perhaps deliver, its source's next message.
     fn can_admit_more(&self) -> bool {
-        let can_admit =
-            self.spool.is_drained() && self.has_capacity(self.settings.buffer_bytes / 2);
+        let can_admit = self.spool.is_drained()
+            && self
+                .shares
+                .has_capacity(self.settings.buffer_bytes / 2, self.usage());
         (self.entries.is_empty() && self.backlog.messages() == 0)
             || self.consumes_during_outage()
             || (can_admit && (self.may_look_ahead() || self.needs_evidence()))

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::buffer_shares::Amount;
+
 /// How long a new sink waits for the outcomes of the sink that it replaces.
 const HANDOVER: Duration = Duration::from_secs(10);
 
@@ -11,9 +13,8 @@ const HANDOVER: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct SendWindow {
     in_flight: usize,
-    /// The number and size of the messages in flight that are exempt from the limits.
-    exempt_count: usize,
-    exempt_bytes: usize,
+    /// The messages in flight that are exempt from the limits.
+    exempt: Amount,
     next_serial: u64,
     handover: Option<Handover>,
     /// Whether a suspected poison message is in flight. No other message is sent meanwhile.
@@ -37,12 +38,8 @@ impl SendWindow {
         self.in_flight == 0
     }
 
-    pub(super) const fn exempt_count(&self) -> usize {
-        self.exempt_count
-    }
-
-    pub(super) const fn exempt_bytes(&self) -> usize {
-        self.exempt_bytes
+    pub(super) const fn exempt_amount(&self) -> Amount {
+        self.exempt
     }
 
     pub(super) const fn next_serial(&self) -> u64 {
@@ -55,7 +52,7 @@ impl SendWindow {
 
     /// Returns whether another message may be sent.
     pub(super) fn is_open(&self, max_in_flight: usize) -> bool {
-        self.in_flight - self.exempt_count < max_in_flight.max(1)
+        self.in_flight - self.exempt.messages < max_in_flight.max(1)
             && self.handover.is_none()
             && !self.is_isolating
     }
@@ -71,8 +68,7 @@ impl SendWindow {
 
     /// Exempts a message in flight from the limits.
     pub(super) const fn exempt(&mut self, size: usize) {
-        self.exempt_count += 1;
-        self.exempt_bytes += size;
+        self.exempt.add(size);
     }
 
     /// Removes a message. `exempt_size` is its size if it was exempt.
@@ -80,8 +76,7 @@ impl SendWindow {
         self.in_flight -= 1;
         self.is_isolating = false;
         if let Some(size) = exempt_size {
-            self.exempt_count -= 1;
-            self.exempt_bytes -= size;
+            self.exempt.remove(size);
         }
         if is_at_previous_sink && let Some(handover) = &mut self.handover {
             handover.remaining -= 1;

@@ -202,7 +202,7 @@ fn skipped_rows_and_keys_are_limited() {
         spool.skip(1, busy, seq);
     }
     assert!(spool.can_skip(1) && spool.unread().is_some());
-    assert_eq!(spool.crowding_senders(3), [busy]);
+    assert_eq!(spool.senders_over_share(3), [busy]);
     spool.skip(1, busy, 8);
     assert!(!spool.can_skip(1) && spool.can_skip(2) && spool.unread().is_none());
     spool.skip(2, Sender::site(2), 9);
