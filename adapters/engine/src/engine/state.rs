@@ -27,6 +27,7 @@ mod dead_letters;
 mod dispatch;
 mod evidence;
 mod failures;
+mod head_of_line;
 mod isolate;
 mod key_state;
 mod keys;
@@ -63,7 +64,7 @@ pub(crate) use self::complete::{OutcomeClass, action, classify};
 pub(crate) use self::controls::Pause;
 use self::controls::{Controls, Phase};
 use self::dead_letters::PendingDeadLetters;
-use self::evidence::RouteEvidence;
+use self::evidence::Evidence;
 use self::keys::Keys;
 use self::memory::Entries;
 use self::order::{Confirmation, SendLists, SendOrder};
@@ -157,13 +158,7 @@ pub(crate) struct RouteCore {
     overdue_ticks: OverdueTicks,
     send_lists: SendLists,
 
-    evidence: RouteEvidence,
-    /// The highest sequence number that has been delivered.
-    newest_delivered: u64,
-    /// Whether no message has been delivered since the last poison message.
-    after_poison: bool,
-    /// When the destination last denied a topic.
-    denied_at: Option<Instant>,
+    evidence: Evidence,
 
     dead_letters: PendingDeadLetters,
     spool: Spool,
@@ -424,10 +419,7 @@ impl RouteCore {
             replies: PendingReplies::default(),
             overdue_ticks: OverdueTicks::default(),
             send_lists: SendLists::default(),
-            evidence: RouteEvidence::default(),
-            newest_delivered: 0,
-            after_poison: false,
-            denied_at: None,
+            evidence: Evidence::default(),
             dead_letters: PendingDeadLetters::default(),
             backlog: Backlog::new(&found, now),
             spool: Spool::new(found.range),
@@ -509,7 +501,10 @@ impl RouteCore {
         }
         self.correct_times(|_| {});
         self.epoch = epoch;
-        self.reset_evidence();
+        self.evidence.forget_destination();
+        for key in self.keys.table.values_mut() {
+            key.evidence = None;
+        }
         self.controls.phase = Phase::Running;
         self.controls.is_flushing = false;
         // To keep the order, the new sink waits for the outcomes of the old one.

@@ -250,7 +250,6 @@ impl RouteCore {
         let was_alone = self.window.is_isolating();
         let Entry {
             key,
-            seq,
             state: State::InFlight { serial, .. },
             ..
         } = self.entries[index]
@@ -274,21 +273,11 @@ impl RouteCore {
         }
         let reason = || reason.unwrap_or_else(|| describe(&outcome));
         match class {
-            OutcomeClass::Delivered => {
-                self.activity.record_delivery(now);
-                self.activity.forget_failed_ticks();
-                self.after_poison = false;
-                self.note_progress();
-                self.newest_delivered = self.newest_delivered.max(seq);
-                self.backlog.record_delivery();
-                self.record_success(key, serial, now);
-                self.end_backoff(key);
-                self.finish_in_order(index, outcome, now);
-            }
+            OutcomeClass::Delivered => self.handle_delivery(index, serial, outcome, now),
             OutcomeClass::Removed => self.finish(index, outcome, now),
             OutcomeClass::Rejected(cause) => {
                 if cause == DropCause::NotAuthorized {
-                    self.denied_at = Some(now);
+                    self.evidence.record_denial(now);
                 }
                 let reason = reason();
                 self.end_backoff(key);
@@ -311,6 +300,25 @@ impl RouteCore {
         if !self.keys.table.is_empty() {
             self.refresh_key(key, now);
         }
+    }
+
+    fn handle_delivery(&mut self, index: usize, serial: u64, outcome: Outcome, now: Instant) {
+        let Entry { key, seq, .. } = self.entries[index];
+        self.activity.record_delivery(now);
+        self.activity.forget_failed_ticks();
+        self.note_progress();
+        self.backlog.record_delivery();
+        let is_healthy = self.keys.record_delivery(key);
+        self.evidence.record_delivery(key, seq, serial, is_healthy);
+        // During an outage, the retries of many keys are spaced out beyond the longest backoff. The
+        // destination works again, so they need not wait that long.
+        let longest = self.settings.backoff.1;
+        let scheduled_until = self.evidence.end_schedule();
+        if scheduled_until.is_some_and(|at| at > now + longest) {
+            self.shorten_waits(longest, now);
+        }
+        self.end_backoff(key);
+        self.finish_in_order(index, outcome, now);
     }
 
     /// Interrupts the deliveries of the sinks of all configurations up to `up_to`.

@@ -188,7 +188,7 @@ impl RouteCore {
             return false;
         }
         let key_id = self.entries[index].key;
-        let key = self.key_mut(key_id);
+        let key = self.keys.get_or_add(key_id, &self.entries, &self.window);
         // The other copy has another key or is exempt from the limits, so this key cannot wait for
         // it. A duplicate is preferred to a loss.
         if key.in_flight == 0 {
@@ -284,7 +284,7 @@ impl RouteCore {
         if !has_state && !self.is_one_in_flight_per_key() {
             return;
         }
-        // `key_mut` would scan all entries, and count this one a second time.
+        // `get_or_add` would scan all entries, and count this one a second time.
         let key = self.keys.table.entry(key_id).or_default();
         if candidate.is_in_key_queue {
             key.queue.remove(entry.seq);

@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::evidence::KeyEvidence;
+use super::evidence::{Evidence, KeyEvidence};
 use super::key_state::{KeyState, Wait};
+use super::memory::Entries;
 use super::order::Overtaking;
 use super::turns::Rank;
+use super::window::SendWindow;
 use super::{RouteCore, Row, State};
 use crate::engine::settings::Ordering;
 
@@ -103,6 +105,46 @@ impl Keys {
             key.first_skipped().is_some() || (key.wait().is_some() && !key.queue.is_empty())
         })
     }
+
+    /// Returns a key, and adds it to the table if necessary. Call `refresh_key` after changing it.
+    pub(super) fn get_or_add(
+        &mut self,
+        id: u64,
+        entries: &Entries,
+        window: &SendWindow,
+    ) -> &mut Key {
+        if self.table.is_empty() {
+            self.other_keys_delivering = false;
+        }
+        self.table.entry(id).or_insert_with(|| {
+            // Nothing counts the messages of a key that is not in the table.
+            let in_flight = entries.iter().map(|(_, entry)| entry);
+            let in_flight = in_flight.filter(|entry| matches!(entry.state, State::InFlight { .. }));
+            Key {
+                in_flight: in_flight
+                    .take(window.in_flight())
+                    .filter(|entry| entry.key == id && !entry.is_exempt_from_limits)
+                    .count(),
+                ..Key::default()
+            }
+        })
+    }
+
+    /// Records a success of a key, and returns whether the key had no recent failures.
+    pub(super) fn record_delivery(&mut self, id: u64) -> bool {
+        let mut is_healthy = true;
+        if let Some(key) = self.table.get_mut(&id) {
+            is_healthy = !key.is_delayed();
+            key.evidence = None;
+        }
+        self.other_keys_delivering |= is_healthy;
+        is_healthy
+    }
+
+    /// Returns whether some keys have a state, and others have succeeded meanwhile.
+    pub(super) fn are_others_delivering(&self) -> bool {
+        self.other_keys_delivering && !self.table.is_empty()
+    }
 }
 
 /// The state and the messages of an ordering key.
@@ -167,12 +209,32 @@ impl Key {
         queued.into_iter().chain(self.first_skipped).min()
     }
 
-    pub(super) fn last_seq(&self, skipped: &VecDeque<u64>) -> Option<u64> {
+    /// Chooses the probe that follows an uncertain failure of the message `failed`, if one is due.
+    pub(super) fn choose_probe(
+        &mut self,
+        failed: u64,
+        skipped: &VecDeque<u64>,
+        route: &Evidence,
+        now: Instant,
+    ) {
+        // A probe that has failed is followed by the first message, not by another probe.
+        if self.first_seq() != Some(failed) {
+            return;
+        }
+        if let Some(mut evidence) = self.evidence.take_if(|key| route.is_probe_due(key, now)) {
+            let after = |seq| self.seq_after(seq, skipped);
+            let probe = evidence.next_probe(failed, self.last_seq(skipped), after);
+            self.set_probe(probe);
+            self.evidence = Some(evidence);
+        }
+    }
+
+    fn last_seq(&self, skipped: &VecDeque<u64>) -> Option<u64> {
         let queued = self.queue.0.back().map(|(seq, _)| *seq);
         queued.max(skipped.back().copied())
     }
 
-    pub(super) fn seq_after(&self, seq: u64, skipped: &VecDeque<u64>) -> Option<u64> {
+    fn seq_after(&self, seq: u64, skipped: &VecDeque<u64>) -> Option<u64> {
         let at = self.queue.0.partition_point(|(other, _)| *other <= seq);
         let queued = self.queue.0.get(at).map(|(seq, _)| *seq);
         let skipped = skipped.get(skipped.partition_point(|other| *other <= seq));
@@ -264,26 +326,6 @@ impl RouteCore {
             || self.settings.ordering != Ordering::None && (!self.sink.preserves_order || stops)
     }
 
-    /// Returns a key, and adds it to the table if necessary. Call `refresh_key` after changing it.
-    pub(super) fn key_mut(&mut self, key: u64) -> &mut Key {
-        if self.keys.table.is_empty() {
-            self.keys.other_keys_delivering = false;
-        }
-        let entries = &self.entries;
-        let total = self.window.in_flight();
-        self.keys.table.entry(key).or_insert_with(|| {
-            let in_flight = entries.iter().map(|(_, entry)| entry);
-            let in_flight = in_flight.filter(|entry| matches!(entry.state, State::InFlight { .. }));
-            Key {
-                in_flight: in_flight
-                    .take(total)
-                    .filter(|entry| entry.key == key && !entry.is_exempt_from_limits)
-                    .count(),
-                ..Key::default()
-            }
-        })
-    }
-
     /// Advances a key's state and updates the indexes. Removes the key if it is no longer needed.
     pub(super) fn refresh_key(&mut self, id: u64, now: Instant) {
         let is_one_per_key = self.is_one_in_flight_per_key();
@@ -372,7 +414,9 @@ impl RouteCore {
     pub(crate) fn shorten_waits(&mut self, delay: Duration, now: Instant) {
         let keys: Vec<u64> = self.keys.table.keys().copied().collect();
         for key in keys {
-            if let Some(wait) = self.key_mut(key).state.wait_mut() {
+            if let Some(key) = self.keys.table.get_mut(&key)
+                && let Some(wait) = key.state.wait_mut()
+            {
                 wait.until = wait.until.min(wait.failed_at + delay);
             }
             self.refresh_key(key, now);

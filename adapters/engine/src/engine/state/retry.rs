@@ -4,25 +4,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::evidence::Fault;
+use super::evidence::{Fault, OtherKeys, SUSPECT_AFTER, UncertainFailure};
 use super::failures::Step;
 use super::key_state::{KeyState, Wait, WaitCause};
 use super::ticks::poll_backoff;
 use super::{Entry, OutcomeClass, RouteCore, Row, classify};
 use crate::engine::SpanEvent;
-use crate::engine::settings::Unroutable;
+use crate::engine::settings::{DeadLetterTarget, Unroutable};
 use crate::message::envelope::SourceKind;
 use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
 
-/// A message that was in flight at this many connection losses is sent alone.
-const SUSPECT_AFTER: u32 = 2;
-/// A message is poison once this many connections were lost with it in flight, the last time alone.
-const POISON_AFTER: u32 = 4;
-/// Replaces [`POISON_AFTER`] while nothing has been delivered since the last poison message,
-/// because a broken link is then the more likely cause.
-const POISON_AGAIN_AFTER: u32 = 8;
-/// A connection loss this soon after a denial does not count against the messages in flight.
-const CLOSE_AFTER_DENIAL: Duration = Duration::from_millis(500);
 /// How long a key sends one message at a time after its destination was full.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(5);
 
@@ -155,29 +146,19 @@ impl RouteCore {
         now: Instant,
     ) {
         // Mosquitto with `max_queued_messages 0` closes the connection after it has denied a topic.
-        if self
-            .denied_at
-            .is_some_and(|at| now < at + CLOSE_AFTER_DENIAL)
-        {
+        if self.evidence.follows_denial(now) {
             return self.retry(index, None, now);
         }
-        let limit = if self.after_poison {
-            POISON_AGAIN_AFTER
-        } else {
-            POISON_AFTER
-        };
         let entry = &mut self.entries[index];
         entry.connection_losses += 1;
         let losses = entry.connection_losses;
-        // With other messages in flight, any of them may have ended the connection.
-        let is_poison = was_alone && losses >= limit.min(self.settings.max_attempts);
-        if !is_poison {
+        let max_attempts = self.settings.max_attempts;
+        if !self.evidence.record_loss(losses, was_alone, max_attempts) {
             return self.retry(index, Some((WaitCause::ConnectionLost, reason)), now);
         }
         let cause = DropCause::AttemptsExhausted;
         let reason =
             format!("the connection ended {losses} times with this message in flight: {reason}");
-        self.after_poison = true;
         self.reject(index, Outcome::Dropped(cause), cause, reason.into(), now);
     }
 
@@ -196,15 +177,51 @@ impl RouteCore {
             Some(Fault::Key) => {
                 let evidence = "the topic has failed for ten minutes while others were accepted";
                 let reason = reason.map_text(|text| format!("{text} ({evidence})"));
-                self.denied_at = Some(now);
+                self.evidence.record_denial(now);
                 self.end_backoff(key);
                 self.reject(index, outcome, cause, reason, now);
             }
             None => {
                 self.retry(index, Some((WaitCause::Uncertain, reason)), now);
-                self.choose_probe(key, seq, now);
+                // A route that stops at an undeliverable message must never pass one.
+                if self.settings.dead_letter != DeadLetterTarget::Stop
+                    && let Some(waiting) = self.keys.table.get_mut(&key)
+                {
+                    waiting.choose_probe(seq, self.spool.skipped(key), &self.evidence, now);
+                }
             }
         }
+    }
+
+    /// Records an uncertain failure, and returns what is at fault if that is now known.
+    fn find_fault(&mut self, index: usize, now: Instant) -> Option<Fault> {
+        let is_repeated = std::mem::replace(&mut self.entries[index].has_failed_uncertainly, true);
+        let entry = &self.entries[index];
+        if self.evidence.is_key_at_fault(entry.key) {
+            return Some(Fault::Key);
+        }
+        let key = self.keys.table.get(&entry.key);
+        let others = if self.spool.is_reader_stopped() {
+            OtherKeys::AreNotRead
+        } else if self.is_full()
+            || self.shares.exceeds_share(entry.sender, self.usage())
+            || key.is_some_and(|key| !self.head_of_line().may_spool(key))
+        {
+            OtherKeys::HaveNoRoom
+        } else {
+            OtherKeys::HaveRoom
+        };
+        let key = self.keys.get_or_add(entry.key, &self.entries, &self.window);
+        let failure = UncertainFailure {
+            key: entry.key,
+            seq: entry.seq,
+            sent_at: entry.sent_at.unwrap_or(now),
+            is_repeated,
+            overtaken: key.overtaken,
+            others,
+        };
+        self.evidence
+            .record_failure(failure, &mut key.evidence, now)
     }
 
     /// Requeues a message in front of the later ones of its key. The caller refreshes the key.
@@ -217,9 +234,9 @@ impl RouteCore {
         let key_id = entry.key;
         let seq = entry.seq;
         let losses = entry.connection_losses;
-        let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.table.is_empty();
+        let other_keys_delivering = self.keys.are_others_delivering();
         let others_had_consumers = self.sink.has_consumers.unwrap_or(other_keys_delivering);
-        let key = self.key_mut(key_id);
+        let key = self.keys.get_or_add(key_id, &self.entries, &self.window);
         // Of the messages that were in flight together, only the first to fail extends the backoff.
         let starts_wait = !matches!(key.state, KeyState::Settling(Some(_)));
         key.state.settle();
@@ -248,23 +265,24 @@ impl RouteCore {
         now: Instant,
     ) {
         let entry = &self.entries[index];
-        let key = entry.key;
+        let key_id = entry.key;
         // A route that carries only ticks writes no rows, so a row is from an earlier configuration.
         let is_tick = self.settings.is_tick(&entry.envelope) && entry.row == Row::None;
-        let failures = self.key_mut(key).wait().map_or(0, |wait| wait.failures);
+        let may_be_full = matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull)
+            && self.is_connected()
+            && !self.settings.refuses_in_order;
+        let key = self.keys.get_or_add(key_id, &self.entries, &self.window);
+        let failures = key.wait().map_or(0, |wait| wait.failures);
         let is_error_answer = matches!(cause, WaitCause::Unavailable | WaitCause::Uncertain);
         let delay = if self.settings.has_poll_backoff && is_tick && is_error_answer {
             poll_backoff(failures)
         } else {
-            backoff_delay(self.settings.backoff, failures, key)
+            backoff_delay(self.settings.backoff, failures, key_id)
         };
         let mut until = now + delay;
         if cause == WaitCause::Uncertain {
             until = until.max(self.evidence.schedule_retry(now));
         }
-        let may_be_full = matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull)
-            && self.is_connected()
-            && !self.settings.refuses_in_order;
         let wait = Wait {
             cause,
             reason,
@@ -279,7 +297,7 @@ impl RouteCore {
             blocks_others: false,
             unloaded: None,
         };
-        self.key_mut(key).state.start_wait(wait);
+        key.state.start_wait(wait);
     }
 }
 

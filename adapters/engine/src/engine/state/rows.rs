@@ -132,7 +132,8 @@ impl RouteCore {
         match reason {
             SpoolReason::Late => self.request_rows_before(index),
             SpoolReason::BlocksOthers => {
-                if !std::mem::replace(&mut self.key_mut(key).has_rows, true) {
+                let waiting = self.keys.get_or_add(key, &self.entries, &self.window);
+                if !std::mem::replace(&mut waiting.has_rows, true) {
                     self.request_rows(|entry| entry.key == key);
                 }
             }
@@ -462,7 +463,7 @@ impl RouteCore {
 
     pub(super) fn skip(&mut self, key: u64, sender: Sender, seq: u64, now: Instant) {
         self.spool.skip(key, sender, seq);
-        self.key_mut(key);
+        self.keys.get_or_add(key, &self.entries, &self.window);
         self.refresh_key(key, now);
     }
 

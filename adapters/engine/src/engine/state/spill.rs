@@ -70,7 +70,7 @@ impl RouteCore {
         let follows_spooled = self.is_behind(now) || spooled_key.is_some();
         let is_late =
             has_no_way_out || follows_spooled || self.settings.spool.when == Spooling::Always;
-        let blocks_others = spooled_key.is_some_and(|key| self.may_spool_key(key));
+        let blocks_others = spooled_key.is_some_and(|key| self.head_of_line().may_spool(key));
         SpoolReason::of(spools_late && is_late, blocks_others)
     }
 
@@ -150,7 +150,10 @@ impl RouteCore {
     /// Writes the messages in memory that have a reason to be on disk.
     pub(super) fn spool_waiting(&mut self, now: Instant) {
         if self.settings.can_spool {
-            self.mark_blocking_keys(now);
+            let head_of_line = self.head_of_line();
+            for key in self.keys.table.values_mut() {
+                head_of_line.mark(key, now);
+            }
         }
         self.check_if_behind(now);
         let unanswered = self.unanswered_keys(now);
@@ -197,5 +200,21 @@ impl RouteCore {
         };
         let until = now + SPOOL_AFTER;
         self.behind = Some(Behind { until, window });
+    }
+
+    /// Returns the keys with a message that the destination has left unanswered while it accepted
+    /// later ones, if that holds back the source's acknowledgements.
+    fn unanswered_keys(&self, now: Instant) -> BTreeSet<u64> {
+        if !self.settings.acks_in_order || !self.settings.can_spool || self.window.is_empty() {
+            return BTreeSet::new();
+        }
+        let is_unanswered = |entry: &&Entry| {
+            matches!(entry.state, State::InFlight { .. })
+                && self.evidence.successes().has_later_than(entry.seq)
+                && entry.sent_at.is_some_and(|at| at + SPOOL_AFTER <= now)
+        };
+        let entries = self.entries.iter().map(|(_, entry)| entry);
+        let unanswered = entries.filter(is_unanswered);
+        unanswered.map(|entry| entry.key).collect()
     }
 }

@@ -41,7 +41,7 @@ impl RouteCore {
         // The route continues as after a restart with these rows.
         self.spool.restart(added.range.clone());
         self.backlog.add_unknown(added, oldest);
-        self.newest_delivered = 0;
+        self.evidence.forget_sequence_numbers();
         self.counters.receive_many(added.messages, added.bytes);
     }
 }

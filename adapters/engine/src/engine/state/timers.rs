@@ -300,9 +300,12 @@ impl RouteCore {
             && self
                 .shares
                 .has_capacity(self.settings.buffer_bytes / 2, self.usage());
+        let head_of_line = self.head_of_line();
+        let needs_evidence = |key| head_of_line.needs_evidence(key);
+        let mut keys = self.keys.table.values();
         (self.entries.is_empty() && self.backlog.messages() == 0)
             || self.consumes_during_outage()
-            || (can_admit && (self.may_look_ahead() || self.needs_evidence()))
+            || (can_admit && (head_of_line.may_look_ahead() || keys.any(needs_evidence)))
     }
 
     fn set_suspension(&mut self, suspension: Option<Suspension>) {
