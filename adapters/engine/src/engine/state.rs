@@ -16,9 +16,10 @@
 //! An *entry* is a message in memory, and a *row* is its copy in the on-disk spool.
 //!
 //! To follow a message, read [`admit`], [`dispatch`] and [`complete`], and for a failure [`retry`]
-//! and [`reject`]. [`key_state`] has the reasons why a message waits, and [`spill`] those why it
+//! and [`reject`]. [`key_state`] has the reasons why a message waits, and [`spool_policy`] those why it
 //! moves to disk. [`spool`] keeps the order there, and [`read`] brings it back.
 
+mod admission;
 mod admit;
 mod buffer_shares;
 mod complete;
@@ -46,6 +47,7 @@ mod sources;
 mod spill;
 mod spool;
 mod spool_lock;
+mod spool_policy;
 mod status;
 mod throttle;
 mod ticks;
@@ -56,7 +58,6 @@ mod window;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
 use self::buffer_shares::{Amount, BufferShares, Usage};
@@ -75,8 +76,9 @@ use self::rows::StoreCalls;
 use self::sender::{Sender, key_of};
 use self::shutdown::Shutdown;
 use self::sources::Sources;
-use self::spill::Behind;
+use self::spill::Unspooled;
 use self::spool::{Backlog, Spool, SpoolLimits};
+use self::spool_policy::SpoolPolicy;
 use self::status::Activity;
 pub use self::status::{Progress, Status};
 use self::throttle::Throttle;
@@ -161,17 +163,13 @@ pub(crate) struct RouteCore {
     evidence: Evidence,
 
     dead_letters: PendingDeadLetters,
+    spool_policy: SpoolPolicy,
     spool: Spool,
     backlog: Backlog,
     calls: StoreCalls,
     retry_budget: RetryBudget,
     has_store: bool,
-    /// Whether a message may have been queued without a row since the route last spilled.
-    has_unspooled_entries: bool,
-    /// The keys of the messages that were then left without a row, because their source waits.
-    unspooled_keys: FxHashSet<u64>,
-    /// Set if the route has fallen behind its sources.
-    behind: Option<Behind>,
+    unspooled: Unspooled,
 
     throttle: Throttle,
     dedup: Option<DedupCache>,
@@ -401,6 +399,7 @@ impl RouteCore {
         let settings = RouteSettings::default();
         let mut shares = BufferShares::default();
         shares.configure(&settings);
+        let spool_policy = SpoolPolicy::new(settings.spool, settings.can_spool);
         Self {
             name,
             limits,
@@ -426,9 +425,8 @@ impl RouteCore {
             calls: StoreCalls::default(),
             retry_budget: RetryBudget::default(),
             has_store,
-            has_unspooled_entries: false,
-            unspooled_keys: FxHashSet::default(),
-            behind: None,
+            unspooled: Unspooled::default(),
+            spool_policy,
             throttle: Throttle::default(),
             dedup: None,
             reports: Reports::default(),
@@ -464,6 +462,7 @@ impl RouteCore {
         let old = std::mem::replace(&mut self.settings, settings);
         let new = &self.settings;
         self.shares.configure(new);
+        self.spool_policy.configure(new.spool, new.can_spool);
         if old.ordering != new.ordering || old.has_keys_per_peer != new.has_keys_per_peer {
             self.spool.forget_keys();
         }

@@ -1,51 +1,20 @@
-//! Admission control: moves messages from each source's backlog into the route's memory or spool,
-//! and applies the `overflow` policy when the route is full.
+//! Moves messages from each source's backlog into the route's memory or spool, as
+//! [`AdmissionCheck`] decides, or gives them back.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use tokio::time::Instant;
 
+use super::admission::{Admission, AdmissionCheck};
 use super::sender::key_of;
-use super::spill::{SPOOL_AFTER, SpoolReason};
+use super::spool_policy::{KeyOnDisk, SpoolReason};
 use super::{
-    ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, RouteCore, Row, SourceId, SourceOptions,
-    State, classify,
+    Entry, OutcomeClass, PendingMessage, RouteCore, Row, SourceId, SourceOptions, State, classify,
 };
 use crate::engine::ack::AckAction;
 use crate::engine::counters::MessageKind;
-use crate::engine::guarantee::Guarantee;
-use crate::engine::settings::Overflow;
-use crate::message::outcome::{DropCause, Outcome, Refusal};
+use crate::message::outcome::{DropCause, Outcome};
 use crate::metrics::RetryCause;
-
-/// The admission decision for the first message of a backlog.
-pub(super) enum Admission {
-    /// Leave it in the backlog.
-    Wait,
-    /// Leave it in the backlog, and try the other sources. See [`BufferShares`](super::BufferShares).
-    PassTurn,
-    /// Queue it in memory.
-    Queue,
-    /// Write it to the spool.
-    Spill(SpoolReason),
-    /// Queue it ahead of the backlog, without a row.
-    Pass,
-    /// Finish it at once.
-    Finish(Outcome),
-    /// Queue it if dropping the oldest messages makes room for this size.
-    Displace(usize),
-}
-
-/// The next one-way message of a backlog, and the room that the route has for it.
-#[derive(Clone, Copy)]
-pub(super) struct Applicant<'a> {
-    pub(super) message: &'a PendingMessage,
-    pub(super) options: SourceOptions,
-    size: usize,
-    exceeds_share: bool,
-    /// Whether memory can take the message without it overtaking a row.
-    pub(super) can_queue: bool,
-}
 
 impl RouteCore {
     pub(crate) fn set_source_options(
@@ -56,7 +25,7 @@ impl RouteCore {
     ) {
         self.sources.set_options(id, options);
         // The route may have left out this source's messages when it last spilled.
-        self.has_unspooled_entries = true;
+        self.unspooled.invalidate();
         self.sources.prioritize(id);
         self.admit_backlogs(now);
     }
@@ -210,19 +179,19 @@ impl RouteCore {
 
     /// Admits messages until one has to wait. Sources are served round-robin, one message each.
     pub(super) fn admit_backlogs(&mut self, now: Instant) {
-        let mut passed = 0;
-        while passed < self.sources.blocked_count() {
+        let mut skipped = 0;
+        while skipped < self.sources.blocked_count() {
             let admission = match self.next_admission(now) {
                 Admission::Displace(size) if self.drop_oldest(size, now) => Admission::Queue,
                 Admission::Displace(_) => Admission::Finish(Outcome::Dropped(DropCause::QueueFull)),
                 admission => admission,
             };
-            if matches!(admission, Admission::PassTurn) {
-                self.sources.pass_turn();
-                passed += 1;
+            if matches!(admission, Admission::NextSource) {
+                self.sources.skip_turn();
+                skipped += 1;
                 continue;
             }
-            passed = 0;
+            skipped = 0;
             if matches!(admission, Admission::Wait) {
                 return;
             }
@@ -242,230 +211,53 @@ impl RouteCore {
         if self.epoch == 0 {
             return Admission::Wait;
         }
-        if self.controls.is_closed() || self.controls.shutdown.returns(message, &self.settings) {
+        let settings = &self.settings;
+        if self.controls.is_closed() || self.controls.shutdown.returns(message, settings) {
             return Admission::Finish(Outcome::Unavailable);
         }
         // The holder of a lock may renumber the rows, so no sequence number may be assigned.
         if self.controls.is_spool_locked() {
             return Admission::Wait;
         }
-        let is_held = self.holds_back(options);
-        let size = message.size + ENTRY_OVERHEAD;
-        let exceeds_share = self.shares.exceeds_share(message.sender, self.usage());
-        let has_room = !exceeds_share && self.shares.has_capacity(size, self.usage());
-        let applicant = Applicant {
+        let usage = self.usage();
+        let check = AdmissionCheck {
             message,
             options,
-            size,
-            exceeds_share,
-            can_queue: has_room && !is_held && self.spool.is_drained(),
+            key: self.key_on_disk(message),
+            exceeds_share: self.shares.exceeds_share(message.sender, usage),
+            follows_open_tick: self.overdue_ticks.has_predecessor_of(&message.envelope)
+                && settings.is_tick(&message.envelope),
+            settings,
+            controls: &self.controls,
+            shares: &self.shares,
+            policy: &self.spool_policy,
+            spool: &self.spool,
+            backlog: &self.backlog,
+            usage,
+            is_connected: self.is_connected(),
+            is_stopped: self.is_stopped(),
+            has_reliable_backlog: self.sources.has_reliable_backlog(),
+            open_requests: self.open_requests.messages,
+            pending_dead_letters: self.dead_letters.len(),
+            now,
         };
-        let admission = match message.guarantee(&self.settings) {
-            Guarantee::Request => self.admit_request(message, is_held),
-            _ if is_held && !self.must_not_wait(message, options) => Admission::Wait,
-            _ if message.verdict.is_some() => self.admit_decided(applicant),
-            _ if self.overdue_ticks.has_predecessor_of(&message.envelope)
-                && self.settings.is_tick(&message.envelope) =>
-            {
-                Admission::Finish(Outcome::Expired)
-            }
-            Guarantee::AtLeastOnce | Guarantee::UntilSent => self.admit_kept(applicant, now),
-            Guarantee::AtMostOnce => self.admit_at_most_once(applicant, now),
-            Guarantee::BestEffort => self.admit_best_effort(applicant, now),
-        };
-        let is_left_out = match admission {
-            Admission::Wait | Admission::PassTurn => true,
-            Admission::Finish(Outcome::Dropped(_)) => self.settings.overflow == Overflow::Block,
-            _ => false,
-        };
-        // A source that has to wait would drop its next messages.
-        if is_left_out
-            && self
-                .controls
-                .shutdown
-                .stores_pending(message, &self.settings)
-        {
-            return match message.verdict {
-                Some(_) => self.admit_decided(applicant),
-                None => self.spill_if_room(SpoolReason::Shutdown, applicant),
-            };
-        }
-        // A source that waits by choice must not keep the others from the spool.
-        let others_spool = self.settings.spool.takes_late() && !options.when_slow.follows_plan();
-        match admission {
-            Admission::Wait if others_spool => Admission::PassTurn,
-            admission => admission,
-        }
+        check.decide()
     }
 
-    /// Decides on a message whose outcome is known. It needs memory only for its dead letter.
-    fn admit_decided(&self, applicant: Applicant<'_>) -> Admission {
-        let bytes = self.usage().bytes + applicant.size;
-        let fits = applicant.options.replay || bytes <= self.settings.buffer_bytes;
-        let max_writes = if fits { self.settings.max_in_flight } else { 1 };
-        if self.dead_letters.len() >= max_writes.max(1) {
-            return Admission::Wait;
+    fn key_on_disk(&self, message: &PendingMessage) -> KeyOnDisk {
+        // The table is usually empty, which saves hashing the key.
+        if self.keys.table.is_empty() {
+            return KeyOnDisk::No;
         }
-        Admission::Queue
-    }
-
-    /// Decides on a message that must outlast a crash.
-    fn admit_kept(&self, applicant: Applicant<'_>, now: Instant) -> Admission {
-        let Applicant {
-            message, options, ..
-        } = applicant;
-        // Any other policy is applied instead of waiting.
-        let would_wait = self.settings.blocks(&message.envelope) || self.holds_back(options);
-        let spools_late = self.plans_to_spool(options.when_slow)
-            || (would_wait && self.must_not_wait(message, options));
-        let reason = self.reason_on_arrival(applicant, spools_late, now);
-        // Ahead of unread rows, the message would overtake them. If it then got a row itself, the
-        // reader would load it a second time.
-        let may_overflow = self.spool.is_drained();
-        self.spill_for(reason, applicant)
-            .unwrap_or_else(|| self.queue_or_overflow(applicant, may_overflow))
-    }
-
-    /// Decides on a message that a crash may lose. It is spooled only if the plan says so.
-    fn admit_at_most_once(&self, applicant: Applicant<'_>, now: Instant) -> Admission {
-        let spools_late = self.plans_to_spool(applicant.options.when_slow);
-        let reason = self.reason_on_arrival(applicant, spools_late, now);
-        self.spill_for(reason, applicant)
-            .unwrap_or_else(|| self.queue_or_overflow(applicant, true))
-    }
-
-    /// Decides on a message whose sender accepts a loss. Where the route spools by default, it goes
-    /// to disk only behind a row of its key.
-    fn admit_best_effort(&self, applicant: Applicant<'_>, now: Instant) -> Admission {
-        if !self.settings.spool.lets_pass(Guarantee::BestEffort) {
-            return self.admit_at_most_once(applicant, now);
+        let key = self
+            .keys
+            .table
+            .get(&key_of(&message.envelope, &self.settings));
+        match key.filter(|key| key.blocks_others() || key.first_skipped().is_some()) {
+            None => KeyOnDisk::No,
+            Some(key) if self.head_of_line().may_spool(key) => KeyOnDisk::WithRoom,
+            Some(_) => KeyOnDisk::Full,
         }
-        let reason = self.reason_on_arrival(applicant, false, now);
-        let key = || key_of(&applicant.message.envelope, &self.settings);
-        if !self.spool.is_drained() && self.spool.may_have_key(key()) {
-            return self.spill_if_room(reason.unwrap_or(SpoolReason::Late), applicant);
-        }
-        match self.spill_for(reason, applicant) {
-            Some(admission) => admission,
-            None if applicant.can_queue => Admission::Queue,
-            None => self.pass_backlog(applicant, now),
-        }
-    }
-
-    /// Returns `None` unless the message goes to the spool for `reason`.
-    fn spill_for(
-        &self,
-        reason: Option<SpoolReason>,
-        applicant: Applicant<'_>,
-    ) -> Option<Admission> {
-        match reason? {
-            // The other sites would wait for each row of a site's waiting key. So that message is
-            // queued, and written at the next tick.
-            SpoolReason::BlocksOthers if applicant.message.sender.is_site() => None,
-            reason @ (SpoolReason::BlocksOthers | SpoolReason::Late | SpoolReason::Shutdown) => {
-                Some(self.spill_if_room(reason, applicant))
-            }
-        }
-    }
-
-    fn spill_if_room(&self, reason: SpoolReason, applicant: Applicant<'_>) -> Admission {
-        let max_bytes = self.settings.spool_write_bytes();
-        if !self.spool.has_capacity(applicant.size, max_bytes) {
-            return Admission::Wait;
-        }
-        if self.shares.is_over_quota(applicant.message.sender) {
-            return Admission::PassTurn;
-        }
-        Admission::Spill(reason)
-    }
-
-    /// Queues a message in order, or else applies the `overflow` policy if it `may_overflow`.
-    fn queue_or_overflow(&self, applicant: Applicant<'_>, may_overflow: bool) -> Admission {
-        let options = applicant.options;
-        let overflow = self.settings.overflow;
-        if applicant.exceeds_share && (options.replay || overflow == Overflow::Block) {
-            return Admission::PassTurn;
-        }
-        if applicant.can_queue {
-            return Admission::Queue;
-        }
-        if self.holds_back(options) || options.replay || !may_overflow {
-            return Admission::Wait;
-        }
-        match overflow {
-            Overflow::Block | Overflow::Spill => Admission::Wait,
-            // An at-most-once message does not wait for the spool.
-            _ if !applicant.exceeds_share
-                && self.shares.has_capacity(applicant.size, self.usage()) =>
-            {
-                Admission::Queue
-            }
-            Overflow::Reject => Admission::Finish(Outcome::Refused(Refusal::QueueFull)),
-            _ if self.settings.is_protected(&applicant.message.envelope) => Admission::Wait,
-            Overflow::DropOldest => Admission::Displace(applicant.size),
-            Overflow::DropNewest => Admission::Finish(Outcome::Dropped(DropCause::QueueFull)),
-        }
-    }
-
-    /// Decides on a request. It passes the spool, and has slots of its own.
-    fn admit_request(&self, request: &PendingMessage, is_held: bool) -> Admission {
-        let refusal = Admission::Finish(Outcome::Refused(Refusal::QueueFull));
-        if is_held {
-            // It must not keep the one-way messages behind it from the spool.
-            let is_in_the_way =
-                self.settings.spool.while_stopped && self.sources.has_reliable_backlog();
-            return if is_in_the_way {
-                refusal
-            } else {
-                Admission::Wait
-            };
-        }
-        let open = self.open_requests.messages;
-        let bytes = self.usage().bytes + request.size + ENTRY_OVERHEAD;
-        let fits = open < self.shares.slots() && (open == 0 || bytes <= self.settings.buffer_bytes);
-        if fits || request.verdict.is_some() {
-            return Admission::Queue;
-        }
-        match self.settings.overflow {
-            Overflow::Block | Overflow::Spill => Admission::Wait,
-            Overflow::Reject => refusal,
-            Overflow::DropNewest | Overflow::DropOldest => {
-                Admission::Finish(Outcome::Dropped(DropCause::QueueFull))
-            }
-        }
-    }
-
-    /// Decides on a best-effort message that cannot be queued, on a route that spools the others.
-    /// It passes a backlog. Otherwise it waits, unless that would keep the others from the spool.
-    fn pass_backlog(&self, applicant: Applicant<'_>, now: Instant) -> Admission {
-        let Applicant { message, size, .. } = applicant;
-        let has_rows = self.backlog.messages() > 0 || !self.spool.is_drained();
-        let is_running = self.is_connected() && !self.is_stopped();
-        // The messages behind a part are still in the splitter, and may need the spool.
-        let is_in_the_way = self.sources.has_reliable_backlog()
-            || (message.envelope.is_part && (has_rows || !is_running));
-        if (is_in_the_way || has_rows)
-            && self
-                .shares
-                .can_pass(message.sender.at_most_once(), size, self.usage())
-        {
-            return Admission::Pass;
-        }
-        let may_get_room =
-            is_running && !self.is_behind(now) && now < message.envelope.received_at + SPOOL_AFTER;
-        if is_in_the_way && !may_get_room {
-            return Admission::Finish(Outcome::Dropped(DropCause::QueueFull));
-        }
-        if applicant.exceeds_share {
-            Admission::PassTurn
-        } else {
-            Admission::Wait
-        }
-    }
-
-    /// Returns whether the route is stopped for a source with these options.
-    pub(super) fn holds_back(&self, options: SourceOptions) -> bool {
-        self.is_stopped() && !options.replay
     }
 
     /// Returns whether the route takes no messages until an operator acts.
@@ -492,13 +284,13 @@ impl RouteCore {
         }
         self.track_value(&mut message, now);
         let verdict = message.verdict.take();
-        let passes = matches!(admission, Admission::Pass);
+        let passes = matches!(admission, Admission::PassBacklog);
         // Such a message does not wait for the reliable ones of its sender that are in memory either.
         let may_pass = self
             .settings
             .spool
             .lets_pass(message.guarantee(&self.settings));
-        if may_pass && (passes || self.is_behind(now)) {
+        if may_pass && (passes || self.spool_policy.is_behind(now)) {
             message.sender = message.sender.at_most_once();
         }
         let index = self.insert(message, Some(id), self.spool.next_seq(), now);
@@ -526,16 +318,16 @@ impl RouteCore {
                 }
                 self.spill(index, reason);
             }
-            (Admission::Pass, None) => {
+            (Admission::PassBacklog, None) => {
                 self.entries[index].has_passed_backlog = true;
                 self.shares.add_passed(self.entries[index].size);
                 self.enqueue_new(index, now);
             }
             (
-                Admission::Queue | Admission::Wait | Admission::PassTurn | Admission::Displace(_),
+                Admission::Queue | Admission::Wait | Admission::NextSource | Admission::Displace(_),
                 None,
             ) => {
-                self.has_unspooled_entries = true;
+                self.unspooled.invalidate();
                 self.enqueue_new(index, now);
             }
         }
@@ -572,7 +364,7 @@ impl RouteCore {
         now: Instant,
     ) -> (SourceId, usize) {
         // A request waits neither for the one-way backlog of its sender, nor for that of its key.
-        if self.is_behind(now) || !self.spool.is_drained() {
+        if self.spool_policy.is_behind(now) || !self.spool.is_drained() {
             message.sender = message.sender.at_most_once();
         }
         let id = self.sources.add(SourceOptions::default());

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::evidence::{PROBE_AFTER, Successes};
 use super::key_state::{Wait, WaitCause};
 use super::keys::Key;
-use super::spill::SPOOL_AFTER;
+use super::spool_policy::SPOOL_AFTER;
 
 /// How long a key may wait before its messages are moved to the spool.
 const SPOOL_KEY_AFTER: Duration = Duration::from_secs(2);

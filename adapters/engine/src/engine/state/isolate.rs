@@ -10,7 +10,7 @@ use super::head_of_line::HeadOfLine;
 use super::key_state::{Attempts, WaitCause};
 use super::read::READ_ROWS;
 use super::saturation::MIN_WINDOW;
-use super::spill::SPOOL_AFTER;
+use super::spool_policy::SPOOL_AFTER;
 use super::{ENTRY_OVERHEAD, RouteCore, Row};
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::DeadLetterTarget;

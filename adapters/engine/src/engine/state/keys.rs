@@ -16,7 +16,7 @@ use super::memory::Entries;
 use super::order::Overtaking;
 use super::turns::Rank;
 use super::window::SendWindow;
-use super::{RouteCore, Row, State};
+use super::{Entry, RouteCore, Row, State};
 use crate::engine::settings::Ordering;
 
 /// A key with fewer messages than this in memory fetches more of its skipped rows.
@@ -144,6 +144,11 @@ impl Keys {
     /// Returns whether some keys have a state, and others have succeeded meanwhile.
     pub(super) fn are_others_delivering(&self) -> bool {
         self.other_keys_delivering && !self.table.is_empty()
+    }
+
+    /// Returns whether an entry holds up other keys, because its key or its consumer is stalled.
+    pub(super) fn blocks_others(&self, entry: &Entry) -> bool {
+        entry.is_exempt_from_limits || self.table.get(&entry.key).is_some_and(Key::blocks_others)
     }
 }
 

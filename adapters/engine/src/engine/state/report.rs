@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::buffer_shares::Amount;
-use super::{PendingMessage, Phase, RouteCore, State};
+use super::{Entry, PendingMessage, Phase, RouteCore, State};
 use crate::engine::ack::AckAction;
 use crate::message::outcome::Outcome;
 
@@ -189,7 +189,7 @@ impl RouteCore {
             // need rows too, or one of them would arrive last.
             for (seq, index) in needs_rows {
                 let entry = self.entries.get_live(seq, index);
-                if entry.is_some_and(|entry| self.may_get_row(entry)) {
+                if entry.is_some_and(Entry::may_get_row) {
                     self.entries[index].has_incidental_row = true;
                     self.request_row(index);
                 }

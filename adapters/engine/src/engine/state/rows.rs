@@ -6,19 +6,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use super::keys::Key;
 use super::memory::Entries;
 use super::read::{Page, Selection};
 use super::sender::Sender;
-use super::spill::{SPOOL_AFTER, SpoolReason};
 use super::spool::{Arrival, Position};
+use super::spool_policy::SPOOL_AFTER;
 use super::{Entry, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
-use crate::engine::settings::{Spooling, WhenSlow};
+use crate::engine::settings::Spooling;
 use crate::engine::store::{SpoolRow, StoreEvent, StoreRequest, StoreUnavailable};
 use crate::message::envelope::SourceKind;
 use crate::message::outcome::Outcome;
@@ -124,96 +123,6 @@ impl StoreCalls {
 }
 
 impl RouteCore {
-    pub(super) fn spill(&mut self, index: usize, reason: SpoolReason) {
-        self.entries[index].state = State::Spilling;
-        // After a crash, the spool is sent before anything that a source redelivers. To keep the
-        // order, a message therefore never gets a row before the earlier ones of its key.
-        let key = self.entries[index].key;
-        match reason {
-            SpoolReason::Late => self.request_rows_before(index),
-            SpoolReason::BlocksOthers => {
-                let waiting = self.keys.get_or_add(key, &self.entries, &self.window);
-                if !std::mem::replace(&mut waiting.has_rows, true) {
-                    self.request_rows(|entry| entry.key == key);
-                }
-            }
-            // The earlier ones may still be delivered, and are otherwise stored before the exit.
-            SpoolReason::Shutdown => {}
-        }
-        let entry = &self.entries[index];
-        let has_sender = !self.settings.spool.lets_pass(entry.guarantee);
-        self.spool.arrive(Arrival {
-            seq: entry.seq,
-            index,
-            size: entry.size,
-            key,
-            sender: has_sender.then_some(entry.sender),
-        });
-        self.request_row(index);
-    }
-
-    /// Writes the messages that precede a late one. Those of a source that waits stay in memory, unless
-    /// the late one has their key, or is from such a source too.
-    fn request_rows_before(&mut self, index: usize) {
-        let waits = |core: &Self, entry: &Entry| core.when_slow(entry) == WhenSlow::Wait;
-        if std::mem::take(&mut self.has_unspooled_entries) {
-            let indices = self
-                .entries
-                .select(|entry| self.may_get_row(entry) && !waits(self, entry));
-            self.request_rows_in_order(&indices);
-            let left = self
-                .entries
-                .one_way()
-                .filter(|entry| self.may_get_row(entry));
-            self.unspooled_keys = left.map(|entry| entry.key).collect();
-        }
-        if self.unspooled_keys.is_empty() {
-            return;
-        }
-        let key = self.entries[index].key;
-        if !self.when_slow(&self.entries[index]).follows_plan() {
-            self.unspooled_keys.clear();
-            self.request_rows(|_| true);
-        } else if self.unspooled_keys.remove(&key) {
-            self.request_rows(|entry| entry.key == key);
-        }
-    }
-
-    /// Writes the messages in memory that match `predicate` to the spool, and returns whether there
-    /// are any.
-    pub(super) fn request_rows(&mut self, predicate: impl Fn(&Entry) -> bool) -> bool {
-        let indices = self
-            .entries
-            .select(|entry| predicate(entry) && self.may_get_row(entry));
-        self.request_rows_in_order(&indices);
-        !indices.is_empty()
-    }
-
-    /// Writes these messages to the spool, and all earlier ones of their keys.
-    pub(super) fn request_rows_in_order(&mut self, indices: &[usize]) {
-        if indices.is_empty() {
-            return;
-        }
-        let mut newest = FxHashMap::<u64, u64>::default();
-        for entry in indices.iter().map(|index| &self.entries[*index]) {
-            let seq = newest.entry(entry.key).or_default();
-            *seq = entry.seq.max(*seq);
-        }
-        let needs_row = |entry: &Entry| {
-            self.may_get_row(entry) && newest.get(&entry.key).is_some_and(|seq| entry.seq <= *seq)
-        };
-        for index in self.entries.select(needs_row) {
-            self.request_row(index);
-        }
-    }
-
-    pub(super) fn may_get_row(&self, entry: &Entry) -> bool {
-        entry.row == Row::None
-            && entry.state != State::DeadLettering
-            && !entry.recalled
-            && entry.guarantee.is_kept()
-    }
-
     pub(super) fn request_row(&mut self, index: usize) {
         let entry = &mut self.entries[index];
         let plan = self.settings.spool;

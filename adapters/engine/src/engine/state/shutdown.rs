@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::admit::Admission;
-use super::spill::SpoolReason;
+use super::admission::Admission;
+use super::spool_policy::SpoolReason;
 use super::{Entry, Pause, PendingMessage, Phase, RouteCore, Row, SourceId, State};
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::RouteSettings;

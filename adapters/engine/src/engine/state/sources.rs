@@ -6,7 +6,7 @@ use std::ops::Index;
 use slab::Slab;
 
 use super::saturation::WindowUse;
-use super::{PendingMessage, SourceId, SourceOptions};
+use super::{Entry, PendingMessage, SourceId, SourceOptions};
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::WhenSlow;
 use crate::message::outcome::Outcome;
@@ -63,6 +63,12 @@ impl Sources {
 
     pub(super) fn options(&self, id: SourceId) -> SourceOptions {
         self.slab[id].options
+    }
+
+    /// Returns what the source of an entry wants if the entry is late.
+    pub(super) fn when_slow(&self, entry: &Entry) -> WhenSlow {
+        let of_source = |(id, _)| self.options(id).when_slow;
+        entry.source.map_or(WhenSlow::AsPlanned, of_source)
     }
 
     pub(super) fn set_options(&mut self, id: SourceId, options: SourceOptions) {
@@ -132,7 +138,7 @@ impl Sources {
     }
 
     /// Moves the source of the next message to the back.
-    pub(super) fn pass_turn(&mut self) {
+    pub(super) fn skip_turn(&mut self) {
         self.blocked.rotate_left(1);
     }
 

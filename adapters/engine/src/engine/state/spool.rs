@@ -12,7 +12,7 @@
 //! row is written. Two kinds of rows are out of line: the reader ignores a *passed* one, and a
 //! *skipped* one stays on disk until its ordering key asks for it.
 //!
-//! [`spill`](super::spill) decides when a message is written, and [`rows`](super::rows) calls the
+//! [`spool_policy`](super::spool_policy) decides when a message is written, and [`rows`](super::rows) calls the
 //! store.
 
 mod backlog;
