@@ -357,7 +357,7 @@ impl Engine {
                 shared.core.settle(now);
                 requests.extend(std::iter::from_fn(|| shared.core.poll_store()));
                 if let Some(store) = store {
-                    store.set_spooled_bytes(shared.core.spooled_bytes());
+                    store.set_spooled_bytes(shared.core.backlog().bytes());
                 }
                 shared.timer_deadline = shared.core.poll_timeout(now);
                 shared.has_store_calls = !calls.is_empty() || !requests.is_empty();
@@ -415,7 +415,7 @@ impl Engine {
     /// `the login "user:ann"`. The senders of rows from before a restart are unknown.
     #[must_use]
     pub fn main_sender(&self) -> Option<String> {
-        self.lock().core.main_sender().map(str::to_owned)
+        self.lock().core.backlog().main_sender().map(str::to_owned)
     }
 
     /// Makes the route treat its destination as disconnected, or ends that for `None`. The route's
@@ -591,20 +591,20 @@ impl Engine {
     /// Returns the times from receiving a message to acknowledging it.
     #[must_use]
     pub fn latency(&self) -> LatencyCounts {
-        self.lock().core.histograms()[0].clone()
+        self.lock().core.activity.latency.counts.clone()
     }
 
     /// Returns the times that the sink took to complete a delivery.
     #[must_use]
     pub fn attempt_time(&self) -> LatencyCounts {
-        self.lock().core.histograms()[1].clone()
+        self.lock().core.activity.attempt_time.counts.clone()
     }
 
     /// Returns the route's state and the reason for it.
     #[must_use]
     pub fn status(&self, now: Instant) -> Status {
         let shared = self.lock();
-        let mut status = shared.core.status(&shared.source_state, now);
+        let mut status = shared.core.snapshot(&shared.source_state, now).status();
         if shared.is_paused_for_reload {
             status.reason = Some("waiting for a removed route to deliver its messages".into());
         } else if shared.core.controls.is_spool_locked() {
@@ -626,7 +626,7 @@ impl Engine {
     /// [reported](SourceHandle::set_lag) that.
     #[must_use]
     pub fn source_lag(&self) -> Option<u64> {
-        self.lock().core.lag()
+        self.lock().core.activity.lag().map(|lag| lag.messages)
     }
 
     /// Returns the losses that the source has [reported](SourceHandle::report_gap), if any.
@@ -652,7 +652,7 @@ impl Engine {
         if shared.core.controls.is_paused() {
             return None;
         }
-        let problems = shared.core.problems(&shared.source_state, now);
+        let problems = shared.core.snapshot(&shared.source_state, now).problems();
         let needs_operator =
             |problem: &Status| matches!(problem.state, RouteState::Failing | RouteState::Broken);
         problems.into_iter().find(needs_operator)?.reason

@@ -404,6 +404,7 @@ impl SourceHandle {
         let mut shared = self.ends.engine().lock();
         shared
             .core
+            .activity
             .set_lag(self.ends.epoch(), messages, Instant::now());
     }
 
@@ -413,7 +414,8 @@ impl SourceHandle {
             .engine()
             .lock()
             .core
-            .record_progress(Instant::now());
+            .activity
+            .record_input(Instant::now());
     }
 
     /// Reports that the source has lost messages, or the session or position that kept them.

@@ -19,6 +19,7 @@
 //! and [`reject`]. [`key_state`] has the reasons why a message waits, and [`spool_policy`] those why it
 //! moves to disk. [`spool`] keeps the order there, and [`read`] brings it back.
 
+mod activity;
 mod admission;
 mod admit;
 mod buffer_shares;
@@ -60,6 +61,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use self::activity::Activity;
+pub use self::activity::Progress;
 use self::buffer_shares::{Amount, BufferShares, Usage};
 pub(crate) use self::complete::{OutcomeClass, action, classify};
 pub(crate) use self::controls::Pause;
@@ -79,8 +82,7 @@ use self::sources::Sources;
 use self::spill::Unspooled;
 use self::spool::{Backlog, Spool, SpoolLimits};
 use self::spool_policy::SpoolPolicy;
-use self::status::Activity;
-pub use self::status::{Progress, Status};
+pub use self::status::Status;
 use self::throttle::Throttle;
 use self::ticks::OverdueTicks;
 use self::timers::{Outage, RouteClock};
@@ -96,7 +98,6 @@ use crate::engine::ack::AckTag;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::route_id::RouteId;
-use crate::metrics::{LatencyCounts, LatencyRecorder};
 
 /// Identifies a source within a route.
 pub(crate) type SourceId = usize;
@@ -181,9 +182,7 @@ pub(crate) struct RouteCore {
     may_expire: bool,
 
     counters: Counters,
-    latency: LatencyRecorder,
-    attempt_time: LatencyRecorder,
-    activity: Activity,
+    pub(super) activity: Activity,
 }
 
 /// The state that a sink has reported for its destination.
@@ -435,8 +434,6 @@ impl RouteCore {
             next_tick: None,
             may_expire: false,
             counters,
-            latency: LatencyRecorder::default(),
-            attempt_time: LatencyRecorder::default(),
             activity,
         }
     }
@@ -500,6 +497,8 @@ impl RouteCore {
         }
         self.correct_times(|_| {});
         self.epoch = epoch;
+        let carries_ticks = self.settings.tick_period.is_some();
+        self.activity.configure(epoch, carries_ticks);
         self.evidence.forget_destination();
         for key in self.keys.table.values_mut() {
             key.evidence = None;
@@ -588,7 +587,7 @@ impl RouteCore {
             self.release_reports(None, now);
         }
         // Keys change with the ordering, so with messages left, a new one could pass one of its topic.
-        if self.entries.is_empty() && self.backlog.messages() == 0 {
+        if self.is_empty() {
             self.settings.ordering = self.planned_ordering;
         }
         if self.sources.has_backlog() {
@@ -667,8 +666,14 @@ impl RouteCore {
         }
     }
 
-    pub(crate) const fn histograms(&self) -> [&LatencyCounts; 2] {
-        [&self.latency.counts, &self.attempt_time.counts]
+    /// Returns the totals of the messages that are only on disk.
+    pub(crate) const fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    /// Returns whether the route has no message, in memory or on disk.
+    fn is_empty(&self) -> bool {
+        self.entries.is_empty() && self.backlog.messages() == 0
     }
 
     /// Returns the use of the buffer. Messages that wait for their row, that are exempt from the
@@ -702,7 +707,7 @@ impl RouteCore {
         seq: u64,
         now: Instant,
     ) -> usize {
-        if self.entries.is_empty() && self.backlog.messages() == 0 {
+        if self.is_empty() {
             self.activity.record_movement(now);
         }
         self.adopt_ordering(&message.envelope);

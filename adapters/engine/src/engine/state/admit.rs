@@ -442,6 +442,8 @@ impl RouteCore {
             outcome,
             MessageKind::Other,
         );
-        self.latency.record(message.envelope.received_at, now);
+        self.activity
+            .latency
+            .record(message.envelope.received_at, now);
     }
 }

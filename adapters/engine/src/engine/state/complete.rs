@@ -262,7 +262,9 @@ impl RouteCore {
         }
         self.leave_sink(index, class == OutcomeClass::Delivered, now);
         let entry = &mut self.entries[index];
-        self.attempt_time.record(entry.sent_at.unwrap_or(now), now);
+        self.activity
+            .attempt_time
+            .record(entry.sent_at.unwrap_or(now), now);
         if class.spends_an_attempt() {
             entry.attempts += 1;
         }
@@ -285,7 +287,8 @@ impl RouteCore {
                 if self.settings.tick_period.is_some()
                     && self.activity.rates.failing_at(now).is_some()
                 {
-                    self.note_failed_tick(RouteState::Failing, &reason, now);
+                    self.activity
+                        .record_failed_tick(RouteState::Failing, &reason, now);
                 }
             }
             OutcomeClass::Unavailable
@@ -293,7 +296,8 @@ impl RouteCore {
             | OutcomeClass::Indeterminate
             | OutcomeClass::Uncertain => {
                 let reason = reason();
-                self.note_failed_tick(RouteState::Blocked, &reason, now);
+                self.activity
+                    .record_failed_tick(RouteState::Blocked, &reason, now);
                 self.handle_failure(index, outcome, reason, was_alone, now);
             }
         }
@@ -305,7 +309,6 @@ impl RouteCore {
     fn handle_delivery(&mut self, index: usize, serial: u64, outcome: Outcome, now: Instant) {
         let Entry { key, seq, .. } = self.entries[index];
         self.activity.record_delivery(now);
-        self.activity.forget_failed_ticks();
         self.note_progress();
         self.backlog.record_delivery();
         let is_healthy = self.keys.record_delivery(key);
@@ -404,7 +407,9 @@ impl RouteCore {
             span.end(&outcome, entry.attempts, entry.sent_at);
         }
         if entry.row != Row::Written && !entry.is_request() {
-            self.latency.record(entry.envelope.received_at, now);
+            self.activity
+                .latency
+                .record(entry.envelope.received_at, now);
         }
         if let Some((id, tag)) = entry.source.take() {
             let ack = Ack {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use tracing::{error, warn};
+use tracing::error;
 
 use super::dead_letters::PendingDeadLetter;
 use super::failures::Step;
@@ -37,7 +37,7 @@ impl RouteCore {
             let rates = &mut self.activity.rates;
             rates.record_failure(Step::Destination, reason.clone(), now);
         }
-        self.note_failure(reason.clone(), now);
+        self.activity.record_failure(&self.name, &reason, now);
         let entry = &self.entries[index];
         let gets_dead_letter = match entry.guarantee {
             Guarantee::AtLeastOnce | Guarantee::UntilSent | Guarantee::AtMostOnce => true,
@@ -112,12 +112,6 @@ impl RouteCore {
         };
         let halts = self.settings.dead_letter == DeadLetterTarget::Stop;
         self.dead_letters.insert(entry.seq, index, letter, halts);
-    }
-
-    pub(super) fn note_failure(&mut self, reason: Reason, now: Instant) {
-        if self.activity.record_failure(reason.clone(), now) {
-            warn!(code = "RTE001", route = %self.name, %reason, "route cannot deliver a message");
-        }
     }
 
     pub(super) fn dead_letter_written(

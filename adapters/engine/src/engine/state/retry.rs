@@ -66,7 +66,7 @@ impl RouteCore {
             if is_request && class == OutcomeClass::NoSubscriber {
                 let rates = &mut self.activity.rates;
                 rates.record_failure(Step::Destination, reason.clone(), now);
-                self.note_failure(reason, now);
+                self.activity.record_failure(&self.name, &reason, now);
             }
             let outcome = match outcome {
                 Outcome::Uncertain if self.settings.pass_through => outcome,

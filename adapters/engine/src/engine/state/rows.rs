@@ -164,10 +164,6 @@ impl RouteCore {
         }
     }
 
-    pub(crate) const fn spooled_bytes(&self) -> u64 {
-        self.backlog.bytes()
-    }
-
     pub(crate) fn forget_spooled(&mut self, messages: u64, payload_bytes: u64) {
         self.counters.filtered += self.backlog.remove_unknown(messages, payload_bytes);
     }

@@ -1,36 +1,25 @@
-//! Derives a route's status and the reason for it.
+//! Derives a route's status, and the reason for it, from a [`Snapshot`].
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::failures::{Failure, FailureRates, Step};
+use super::RouteCore;
+use super::activity::{Activity, RECENT};
+use super::controls::Controls;
+use super::key_state::Wait;
 use super::keys::Key;
 use super::timers::SINK_IDLE;
-use super::{OutcomeClass, RouteCore, State, classify};
 use crate::engine::ConnectionState;
-use crate::message::outcome::{DropCause, Outcome, Reason};
+use crate::message::outcome::Reason;
 use crate::message::remedy::{EMPTY_DEAD_LETTERS, SPEED_UP};
 use crate::metrics::RouteState::{self, Blocked, Broken, Failing, Paused, Retrying};
 
-/// How long a route counts as flowing after its last message, and a failure outranks a newer wait.
-const RECENT: Duration = Duration::from_secs(10);
-/// A failure is logged only after this long without one.
-const QUIET_BEFORE_LOG: Duration = Duration::from_secs(60);
 /// How long a route in which some keys wait counts as flowing after it has delivered another.
 const FLOWING_BESIDE_WAIT: Duration = Duration::from_secs(30);
 
-/// The longest time between two signs of an upload. The kernel takes up to 64 KiB at once, for which
-/// the slowest supported line needs 16 s.
-const UPLOAD_STEP: Duration = Duration::from_secs(20);
-
 /// How long the lag of a route without input may stand still.
 const LAG_STALL: Duration = Duration::from_secs(10);
-
-/// How long a destination may be disconnected before its route counts as [`Progress::Down`].
-const DOWN_AFTER: Duration = Duration::from_secs(1);
-/// How long a route may finish none of its messages before it counts as [`Progress::Stalled`].
-const STALLED_AFTER: Duration = Duration::from_secs(5);
 
 const PAUSED: Reason = Reason::advised(
     "paused by an operator",
@@ -57,7 +46,11 @@ pub struct Status {
 }
 
 impl Status {
-    fn new(state: RouteState, reason: impl Into<Reason>, since: Option<Instant>) -> Self {
+    pub(super) fn new(
+        state: RouteState,
+        reason: impl Into<Reason>,
+        since: Option<Instant>,
+    ) -> Self {
         Self {
             state,
             reason: Some(reason.into()),
@@ -66,115 +59,90 @@ impl Status {
     }
 }
 
-/// Whether a route delivers its messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Progress {
-    /// It does, however slowly, or it has none.
-    Moving,
-    /// It has messages, and its destination has taken none for some seconds.
-    Stalled,
-    /// It is paused, or its destination is disconnected.
-    Down,
-}
-
-/// The latest input, delivery and failure of a route.
-#[derive(Debug, Default)]
-pub(super) struct Activity {
-    last_input: Option<Instant>,
-    last_delivery: Option<Instant>,
-    /// When the destination last received a part of a message.
-    last_sink_progress: Option<Instant>,
-    /// The last message that the route has given up, also if that had expired.
-    last_failure: Option<Failure>,
-    pub(super) rates: FailureRates,
-    /// When a message that was sent last left the route, or the empty route last got one.
-    last_movement: Option<Instant>,
-    lag: Option<Lag>,
-    /// The configuration and the status of a timer whose last tick has failed. A tick takes the wait
-    /// of its key with it when it expires, so the route would look healthy until the next failure.
-    failed_ticks: Option<(u64, Status)>,
-}
-
-/// The latest report of the messages that wait at the source.
+/// Everything that a route's status depends on, at one instant.
 #[derive(Debug, Clone, Copy)]
-struct Lag {
-    /// The configuration whose source has reported it.
-    epoch: u64,
-    messages: u64,
-    reported_at: Instant,
-    /// The first report since which the lag was above 0 and has not fallen.
-    since: Instant,
+pub(crate) struct Snapshot<'a> {
+    now: Instant,
+    controls: &'a Controls,
+    activity: &'a Activity,
+    /// The connection of the source and that of the sink, each with the start of its outage.
+    ends: [(&'a ConnectionState, Option<Instant>); 2],
+    /// When the oldest message arrived.
+    oldest: Option<Instant>,
+    waits: Option<Waits<'a>>,
+    /// When the sink last received or completed a message.
+    sink_active_at: Instant,
+    unresponsive_after: Duration,
+    has_entries: bool,
+    has_in_flight: bool,
+    /// Whether a message is ready for the sink.
+    has_deliveries: bool,
+    has_blocked_sources: bool,
+    are_dead_letters_full: bool,
+    is_store_failing: bool,
+    /// Whether the waiting keys have used up the spool's skipped rows, and so stop the others.
+    has_too_many_waits: bool,
 }
 
-impl Activity {
-    pub(super) const fn record_input(&mut self, now: Instant) {
-        self.last_input = Some(now);
-    }
+/// A summary of the keys that wait for a retry.
+#[derive(Debug, Clone, Copy)]
+struct Waits<'a> {
+    /// The wait with the latest failure.
+    newest: &'a Wait,
+    first_began: Instant,
+    last_began: Instant,
+}
 
-    pub(super) fn record_delivery(&mut self, now: Instant) {
-        self.last_delivery = Some(now);
-        self.rates.record_success(Step::Destination, now);
-    }
-
-    /// Records the `verdict` of the source's conversion and the route's filter on a message.
-    #[inline]
-    pub(super) fn record_check(&mut self, verdict: Option<&(Outcome, Reason)>, now: Instant) {
-        match verdict.map(|(outcome, reason)| (classify(outcome), reason)) {
-            Some((OutcomeClass::Rejected(DropCause::Expired | DropCause::QueueFull), _)) => {}
-            Some((OutcomeClass::Rejected(_), reason)) => {
-                self.rates.record_failure(Step::Checks, reason.clone(), now);
-            }
-            Some(_) | None => self.rates.record_success(Step::Checks, now),
-        }
-    }
-
-    pub(super) fn forget_failed_ticks(&mut self) {
-        self.failed_ticks = None;
-    }
-
-    pub(super) const fn record_movement(&mut self, now: Instant) {
-        self.last_movement = Some(now);
-    }
-
-    /// Records that the route has given up a message, and returns whether to log that.
-    pub(super) fn record_failure(&mut self, reason: Reason, now: Instant) -> bool {
-        let previous = self.last_failure.replace((now, reason));
-        previous.is_none_or(|(at, _)| at + QUIET_BEFORE_LOG <= now)
-    }
-
-    fn is_uploading(&self, now: Instant) -> bool {
-        self.last_sink_progress
-            .is_some_and(|at| now < at + UPLOAD_STEP)
+impl<'a> Waits<'a> {
+    fn of(waits: impl Iterator<Item = &'a Wait> + Clone) -> Option<Self> {
+        let starts = waits.clone().map(|wait| wait.since);
+        Some(Self {
+            newest: waits.max_by_key(|wait| wait.failed_at)?,
+            first_began: starts.clone().min()?,
+            last_began: starts.max()?,
+        })
     }
 }
 
 impl RouteCore {
-    pub(crate) fn progress(&self, now: Instant) -> Progress {
-        let disconnected_at = self.outage.disconnected_at;
-        if self.controls.is_paused() || disconnected_at.is_some_and(|at| at + DOWN_AFTER <= now) {
-            return Progress::Down;
-        }
-        let activity = &self.activity;
-        let has_moved = activity
-            .last_movement
-            .is_none_or(|at| now < at + STALLED_AFTER)
-            || activity.is_uploading(now)
-            || self.throttle.wait_until(now).is_some();
-        let is_empty = self.entries.is_empty() && self.backlog.messages() == 0;
-        if self.is_stopped() || !(is_empty || has_moved) {
-            Progress::Stalled
-        } else {
-            Progress::Moving
+    /// Takes a snapshot, which visits every message in memory. `source` is the source's connection
+    /// state and the time at which it began.
+    pub(crate) fn snapshot<'a>(
+        &'a self,
+        source: &'a (ConnectionState, Instant),
+        now: Instant,
+    ) -> Snapshot<'a> {
+        let can_skip = self.spool.has_room_for_keys() && self.spool.has_room_for_rows();
+        Snapshot {
+            now,
+            controls: &self.controls,
+            activity: &self.activity,
+            ends: [
+                (&source.0, Some(source.1)),
+                (&self.sink.connection, self.outage.disconnected_at),
+            ],
+            oldest: self.oldest(),
+            waits: Waits::of(self.keys.table.values().filter_map(Key::wait)),
+            sink_active_at: self.clock.active_at,
+            unresponsive_after: self.settings.unresponsive_after,
+            has_entries: !self.entries.is_empty(),
+            has_in_flight: !self.window.is_empty(),
+            has_deliveries: self.has_deliveries(now),
+            has_blocked_sources: self.sources.has_backlog(),
+            are_dead_letters_full: self.dead_letters.is_store_full(),
+            is_store_failing: self.calls.is_failing(),
+            has_too_many_waits: self.spool.is_reader_stopped() || (!can_skip && self.is_full()),
         }
     }
+}
 
-    /// Returns the most important problem, or else whether messages flow. `source` is the source's
-    /// connection state and the time at which it began.
-    pub(crate) fn status(&self, source: &(ConnectionState, Instant), now: Instant) -> Status {
-        if let Some(problem) = self.problems(source, now).into_iter().next() {
+impl Snapshot<'_> {
+    /// Returns the most important problem, or else whether messages flow.
+    pub(crate) fn status(&self) -> Status {
+        if let Some(problem) = self.problems().into_iter().next() {
             return problem;
         }
-        let state = if self.is_busy(now) {
+        let state = if self.is_busy(self.now) {
             RouteState::Flowing
         } else {
             RouteState::Idle
@@ -187,14 +155,10 @@ impl RouteCore {
     }
 
     /// Returns all problems of the route, the most important first.
-    pub(crate) fn problems(
-        &self,
-        source: &(ConnectionState, Instant),
-        now: Instant,
-    ) -> Vec<Status> {
-        let mut problems = self.outages(source);
-        let waits = self.keys.table.values().filter_map(Key::wait);
-        let newest = waits.clone().max_by_key(|wait| wait.failed_at);
+    pub(crate) fn problems(&self) -> Vec<Status> {
+        let now = self.now;
+        let mut problems = self.outages();
+        let newest = self.waits.map(|waits| waits.newest);
         if let Some((failed_at, reason)) = self.activity.rates.failing_at(now) {
             let newer = newest.filter(|wait| wait.failed_at > *failed_at);
             if newer.is_none() || now < *failed_at + RECENT {
@@ -202,22 +166,24 @@ impl RouteCore {
                 problems.push(Status::new(Failing, reason.clone(), None));
             }
         }
-        let stall = self.stall(now);
-        if let Some(wait) = newest {
+        let stall = self.stall();
+        if let Some(waits) = self.waits {
+            let wait = waits.newest;
             // A delivery ends the wait of its key, so one after all waits began had another key.
-            let others_flow = self.activity.last_delivery.is_some_and(|at| {
-                now < at + FLOWING_BESIDE_WAIT && waits.clone().all(|wait| wait.since < at)
-            });
+            let others_flow = self
+                .activity
+                .last_delivery
+                .is_some_and(|at| now < at + FLOWING_BESIDE_WAIT && waits.last_began < at);
             let state = if others_flow && stall.is_none() {
                 RouteState::Flowing
             } else {
                 wait.cause.route_state()
             };
-            let since = waits.map(|wait| wait.since).min();
+            let since = Some(waits.first_began);
             problems.push(Status::new(state, wait.reason.clone(), since));
         }
         problems.extend(stall);
-        problems.extend(self.failed_ticks().cloned());
+        problems.extend(self.activity.failed_ticks().cloned());
         // An outage that began while the route was failing only hides the failures.
         let began = problems.iter().filter_map(|problem| problem.since).min();
         if let Some(began) = began
@@ -228,97 +194,78 @@ impl RouteCore {
         problems
     }
 
-    fn failed_ticks(&self) -> Option<&Status> {
-        let (epoch, status) = self.activity.failed_ticks.as_ref()?;
-        (*epoch == self.epoch).then_some(status)
-    }
-
-    /// Keeps a route that carries ticks in `state` until one succeeds.
-    pub(super) fn note_failed_tick(&mut self, state: RouteState, reason: &Reason, now: Instant) {
-        if self.settings.tick_period.is_some() {
-            let since = self.failed_ticks().and_then(|status| status.since);
-            let status = Status::new(state, reason.clone(), since.or(Some(now)));
-            self.activity.failed_ticks = Some((self.epoch, status));
-        }
-    }
-
     /// Returns the problems that stop the whole route.
-    fn outages(&self, source: &(ConnectionState, Instant)) -> Vec<Status> {
+    fn outages(&self) -> Vec<Status> {
         let mut problems = Vec::new();
         if self.controls.is_paused() {
             problems.push(Status::new(Paused, PAUSED, None));
         }
         if self.controls.halted {
             let (since, error) = self.activity.last_failure.clone().unzip();
-            let reason = error.unwrap_or_default().map_text(|error| format!(
-"stopped at an undeliverable message ({error}); retry it with `routes dead replay`"));
+            let reason = error.unwrap_or_default().map_text(|error| {
+                let remedy = "retry it with `routes dead replay`";
+                format!("stopped at an undeliverable message ({error}); {remedy}")
+            });
             problems.push(Status::new(Broken, reason, since));
         }
-        let ends = [
-            (&source.0, Some(source.1)),
-            (&self.sink.connection, self.outage.disconnected_at),
-        ];
-        for (connection, since) in ends {
+        for (connection, since) in self.ends {
             if let ConnectionState::Failed(reason) = connection {
                 problems.push(Status::new(Broken, reason.clone(), since));
             }
         }
-        for (connection, since) in ends {
+        for (connection, since) in self.ends {
             if let ConnectionState::Reconnecting(reason) = connection {
                 problems.push(Status::new(Retrying, reason.clone(), since));
             }
         }
-        let mut blocked = |reason| problems.push(Status::new(Blocked, reason, self.oldest()));
+        let mut blocked = |reason| problems.push(Status::new(Blocked, reason, self.oldest));
         if let Some(reason) = self.controls.hold {
             blocked(Reason::new(reason));
         }
-        if self.dead_letters.is_store_full() {
+        if self.are_dead_letters_full {
             blocked(DEAD_LETTERS_FULL);
         }
-        if self.calls.is_failing() {
+        if self.is_store_failing {
             blocked(STORE_FAILING);
         }
-        let has_room = self.spool.has_room_for_keys() && self.spool.has_room_for_rows();
-        if self.spool.is_reader_stopped() || (!has_room && self.is_full()) {
+        if self.has_too_many_waits {
             blocked(TOO_MANY_WAITS);
         }
         problems
     }
 
     /// Returns where messages stand still although nothing has failed.
-    fn stall(&self, now: Instant) -> Option<Status> {
-        let active_at = self.clock.active_at;
+    fn stall(&self) -> Option<Status> {
+        let now = self.now;
+        let active_at = self.sink_active_at;
+        // On a slow line, one large message takes longer than these limits.
         let is_still = !self.activity.is_uploading(now);
-        if self.controls.awaits_replies && active_at + SINK_IDLE <= now && !self.entries.is_empty()
-        {
+        if self.controls.awaits_replies && active_at + SINK_IDLE <= now && self.has_entries {
             let reason = Reason::advised(
                 "no call starts until earlier replies are delivered",
                 "Check the destination in `reply.to`.",
             );
             return Some(Status::new(Blocked, reason, Some(active_at)));
         }
-        if is_still
-            && active_at + self.settings.unresponsive_after <= now
-            && !self.window.is_empty()
-        {
+        if is_still && active_at + self.unresponsive_after <= now && self.has_in_flight {
             let reason = Reason::advised(
                 "the destination has not acknowledged the messages in flight",
                 SPEED_UP,
             );
             return Some(Status::new(Blocked, reason, Some(active_at)));
         }
-        if is_still && active_at + SINK_IDLE <= now && self.has_deliveries(now) {
+        if is_still && active_at + SINK_IDLE <= now && self.has_deliveries {
             let reason = Reason::advised("the destination is not accepting messages", SPEED_UP);
             return Some(Status::new(Blocked, reason, Some(active_at)));
         }
-        if self.sources.has_backlog() {
+        if self.has_blocked_sources {
             let reason = Reason::advised(
                 "the buffer is full; applying backpressure to the source",
                 SPEED_UP,
             );
-            return Some(Status::new(Blocked, reason, self.oldest()));
+            return Some(Status::new(Blocked, reason, self.oldest));
         }
-        let lag = self.activity.lag.filter(|lag| lag.epoch == self.epoch)?;
+        let lag = self.activity.lag()?;
         if lag.reported_at < lag.since + LAG_STALL
             || self.is_busy(lag.reported_at)
             || self.controls.is_retiring
@@ -332,63 +279,7 @@ impl RouteCore {
         Some(Status::new(Blocked, reason, Some(lag.since)))
     }
 
-    fn is_busy(&self, now: Instant) -> bool {
-        let last = self.activity.last_input.max(self.activity.last_delivery);
-        last.is_some_and(|at| now < at + RECENT)
-            || self.activity.is_uploading(now)
-            || self.oldest().is_some()
-    }
-
-    /// Records that a part of a message has arrived.
-    pub(crate) const fn record_progress(&mut self, now: Instant) {
-        self.activity.record_input(now);
-    }
-
-    /// Records that the destination has received a part of a message.
-    pub(crate) fn record_sink_progress(&mut self, now: Instant) {
-        // A sink without acknowledgements completes a message before its upload begins.
-        let last_delivery = self.activity.last_delivery;
-        let has_just_delivered = last_delivery.is_some_and(|at| now < at + UPLOAD_STEP);
-        // An idle route may share its connection with the route that is sending.
-        if has_just_delivered || self.is_busy(now) {
-            self.activity.last_sink_progress = Some(now);
-        }
-    }
-
-    /// Records how many messages wait at the source of the configuration `epoch`.
-    pub(crate) fn set_lag(&mut self, epoch: u64, messages: u64, now: Instant) {
-        if epoch < self.epoch {
-            return;
-        }
-        let since = match self.activity.lag {
-            Some(before) if (1..=messages).contains(&before.messages) => before.since,
-            Some(_) | None => now,
-        };
-        self.activity.lag = Some(Lag {
-            epoch,
-            messages,
-            reported_at: now,
-            since,
-        });
-    }
-
-    pub(crate) fn lag(&self) -> Option<u64> {
-        let lag = self.activity.lag?;
-        (lag.epoch == self.epoch).then_some(lag.messages)
-    }
-
-    /// Returns when the oldest message in memory or in the spool arrived.
-    pub(crate) fn oldest(&self) -> Option<Instant> {
-        let in_memory = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| entry.state != State::Held)
-            .map(|(_, entry)| entry.envelope.received_at);
-        in_memory.chain(self.backlog.oldest()).min()
-    }
-
-    /// See [`Engine::main_sender`](crate::Engine::main_sender).
-    pub(crate) fn main_sender(&self) -> Option<&str> {
-        self.backlog.main_sender()
+    fn is_busy(&self, at: Instant) -> bool {
+        self.activity.is_recent(at) || self.oldest.is_some()
     }
 }

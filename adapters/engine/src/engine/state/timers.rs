@@ -84,6 +84,10 @@ impl Outage {
     pub(super) fn is_stalled(&self) -> bool {
         self.suspension == Some(Suspension::Stalled)
     }
+
+    pub(super) fn has_been_down_for(&self, time: Duration, now: Instant) -> bool {
+        self.disconnected_at.is_some_and(|at| at + time <= now)
+    }
 }
 
 impl RouteCore {
@@ -303,7 +307,7 @@ impl RouteCore {
         let head_of_line = self.head_of_line();
         let needs_evidence = |key| head_of_line.needs_evidence(key);
         let mut keys = self.keys.table.values();
-        (self.entries.is_empty() && self.backlog.messages() == 0)
+        self.is_empty()
             || self.consumes_during_outage()
             || (can_admit && (head_of_line.may_look_ahead() || keys.any(needs_evidence)))
     }
