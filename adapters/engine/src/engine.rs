@@ -362,7 +362,7 @@ impl Engine {
                 shared.timer_deadline = shared.core.poll_timeout(now);
                 shared.has_store_calls = !calls.is_empty() || !requests.is_empty();
                 shared.driver = Some(cx.waker().clone());
-                (shared.timer_deadline, shared.core.is_store_idle())
+                (shared.timer_deadline, shared.core.calls.is_flushed())
             });
             let mut poll_again = !requests.is_empty();
             let requests = requests.into_iter();
@@ -467,7 +467,9 @@ impl Engine {
     #[must_use]
     pub fn has_ended(&self) -> bool {
         let shared = self.lock();
-        shared.core.controls.is_closed() && shared.core.is_store_idle() && !shared.has_store_calls
+        shared.core.controls.is_closed()
+            && shared.core.calls.is_flushed()
+            && !shared.has_store_calls
     }
 
     /// Returns whether an undeliverable message has halted the route.
@@ -489,7 +491,7 @@ impl Engine {
 
     /// Limits the number of messages in memory below the configured buffer, or lifts the limit.
     pub fn set_memory_limit(&self, messages: Option<usize>) {
-        self.update(|shared, _| shared.core.set_memory_limit(messages));
+        self.update(|shared, _| shared.core.shares.set_memory_limit(messages));
     }
 
     /// Passes each message in memory to `correct`, which may change its times.

@@ -35,6 +35,7 @@ mod key_state;
 mod keys;
 mod memory;
 mod order;
+mod outage;
 mod read;
 mod reject;
 mod replies;
@@ -72,7 +73,7 @@ use self::evidence::Evidence;
 use self::keys::Keys;
 use self::memory::Entries;
 use self::order::{Confirmation, SendLists, SendOrder};
-use self::read::RetryBudget;
+use self::outage::Outage;
 use self::replies::PendingReplies;
 use self::report::Reports;
 use self::rows::StoreCalls;
@@ -85,7 +86,7 @@ use self::spool_policy::SpoolPolicy;
 pub use self::status::Status;
 use self::throttle::Throttle;
 use self::ticks::OverdueTicks;
-use self::timers::{Outage, RouteClock};
+use self::timers::RouteClock;
 use self::turns::{Rank, Turns};
 use self::window::SendWindow;
 use super::counters::Counters;
@@ -152,7 +153,7 @@ pub(crate) struct RouteCore {
     /// The requests that were admitted and have not finished. A request also has an entry during
     /// each attempt, whose size is 0.
     open_requests: Amount,
-    shares: BufferShares,
+    pub(super) shares: BufferShares,
     /// Queued messages, except those in the queue of their key.
     ready: Turns,
     keys: Keys,
@@ -167,8 +168,7 @@ pub(crate) struct RouteCore {
     spool_policy: SpoolPolicy,
     spool: Spool,
     backlog: Backlog,
-    calls: StoreCalls,
-    retry_budget: RetryBudget,
+    pub(super) calls: StoreCalls,
     has_store: bool,
     unspooled: Unspooled,
 
@@ -194,6 +194,23 @@ pub(crate) struct SinkState {
     pub(crate) is_one_per_key: bool,
     /// Whether the sink limits what is in flight by itself.
     pub(crate) has_own_window: bool,
+}
+
+impl SinkState {
+    /// Returns whether each key may have only one message in flight.
+    fn allows_one_per_key(&self, settings: &RouteSettings) -> bool {
+        // A route that stops at an undeliverable message must not have sent the next one already.
+        let stops = settings.dead_letter == super::DeadLetterTarget::Stop;
+        self.is_one_per_key
+            || settings.orders_replies
+            || settings.ordering != Ordering::None && (!self.preserves_order || stops)
+    }
+
+    /// Returns whether the sink's messages go to one receiver, in order. The consumers of a listener
+    /// do not count: like a broker, the gateway never repeats what one of them has acknowledged.
+    const fn has_ordered_destination(&self, settings: &RouteSettings) -> bool {
+        self.preserves_order && self.has_consumers.is_none() && !settings.pass_through
+    }
 }
 
 impl Default for SinkState {
@@ -422,7 +439,6 @@ impl RouteCore {
             backlog: Backlog::new(&found, now),
             spool: Spool::new(found.range),
             calls: StoreCalls::default(),
-            retry_budget: RetryBudget::default(),
             has_store,
             unspooled: Unspooled::default(),
             spool_policy,
@@ -451,7 +467,8 @@ impl RouteCore {
             settings.spool = SpoolPlan::TO_UNBLOCK;
         }
         // The destination may be another one, which has no values yet.
-        self.reset_reports(now);
+        self.release_reports(None, now);
+        self.reports = Reports::default();
         self.planned_ordering = settings.ordering;
         if settings.inherits_ordering && self.settings.inherits_ordering {
             settings.ordering = settings.ordering.max(self.settings.ordering);
@@ -512,14 +529,6 @@ impl RouteCore {
         self.sources.notify_all();
     }
 
-    pub(crate) fn set_sink(&mut self, sink: SinkState, now: Instant) {
-        self.change_connection(|core| core.sink = sink, now);
-    }
-
-    pub(crate) fn set_hold(&mut self, reason: Option<&'static str>, now: Instant) {
-        self.change_connection(|core| core.controls.hold = reason, now);
-    }
-
     /// See [`Engine::pending_range`](super::Engine::pending_range).
     pub(crate) fn pending_range(&self) -> Option<std::ops::Range<u64>> {
         let in_memory = self.entries.iter().map(|(_, entry)| entry.seq);
@@ -536,10 +545,6 @@ impl RouteCore {
     pub(crate) fn set_pause(&mut self, pause: Pause) -> bool {
         self.sources.notify_all();
         std::mem::replace(&mut self.controls.pause, pause) != pause
-    }
-
-    pub(crate) const fn set_memory_limit(&mut self, messages: Option<usize>) {
-        self.shares.set_memory_limit(messages);
     }
 
     /// Lets `correct` change each message in memory, and then computes its timeout again.
@@ -599,8 +604,20 @@ impl RouteCore {
         if !self.spool.is_drained() {
             self.promote_unwritten(now);
         }
-        if self.next_tick.is_none() && self.needs_ticks() {
-            self.next_tick = Some(now + timers::TICK * self.tick_factor());
+        if self.next_tick.is_some() {
+            return;
+        }
+        let may_suspend = self.controls.phase == Phase::Running
+            && !self
+                .settings
+                .consumes_during_outage(self.calls.is_failing());
+        // An idle route has no timer, so that it costs no processor time.
+        if !self.entries.is_empty()
+            || self.spool.has_skipped()
+            || self.outage.needs_ticks(may_suspend)
+        {
+            let ticks = self.keys.tick_factor(self.limits.keys_per_tick);
+            self.next_tick = Some(now + timers::TICK * ticks);
         }
     }
 

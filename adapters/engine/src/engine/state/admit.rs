@@ -1,7 +1,7 @@
 //! Moves messages from each source's backlog into the route's memory or spool, as
 //! [`AdmissionCheck`] decides, or gives them back.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use tokio::time::Instant;
 
@@ -130,11 +130,15 @@ impl RouteCore {
         let is_recalled = |entry: &Entry| {
             entry.redelivers() && entry.source.is_some_and(|(source, _)| source == id)
         };
-        let probes = self.probes();
+        let kept = if self.outage.is_stalled() && self.settings.tick_period.is_none() {
+            self.keys.kept_during_stall(&self.entries)
+        } else {
+            Vec::new()
+        };
         for index in self.entries.select(is_recalled) {
             let entry = &self.entries[index];
             match entry.state {
-                State::Queued | State::DeadLettering if probes.contains(&index) => {
+                State::Queued | State::DeadLettering if kept.contains(&index) => {
                     self.acknowledge(index, AckAction::Requeue, Outcome::Unavailable, now);
                 }
                 // Later messages of its key may already be in the spool, and would overtake it.
@@ -158,23 +162,6 @@ impl RouteCore {
             self.sources
                 .report(id, &message, AckAction::Requeue, Outcome::Unavailable);
         }
-    }
-
-    /// Returns the messages that the route keeps as probes while it is suspended because the
-    /// destination stalled. Retrying them is the only way to detect that the stall has ended, which
-    /// justifies a possible duplicate.
-    fn probes(&self) -> Vec<usize> {
-        if !self.outage.is_stalled() || self.settings.tick_period.is_some() {
-            return Vec::new();
-        }
-        let mut seen = BTreeSet::new();
-        let mut probes = self.entries.select(|_| true);
-        probes.retain(|index| {
-            let entry = &self.entries[*index];
-            entry.state == State::DeadLettering
-                || (seen.insert(entry.key) && self.keys.table.contains_key(&entry.key))
-        });
-        probes
     }
 
     /// Admits messages until one has to wait. Sources are served round-robin, one message each.

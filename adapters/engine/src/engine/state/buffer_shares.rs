@@ -28,7 +28,7 @@ const WAITING_DIVISOR: usize = 4;
 /// A sender's share follows from the free room, so it needs no count of the senders, and always
 /// leaves some room for a new one. A broker has no share, because it carries many senders.
 #[derive(Debug, Default)]
-pub(super) struct BufferShares {
+pub(crate) struct BufferShares {
     max: Amount,
     /// A lower limit on the slots, set under memory pressure.
     memory_limit: Option<usize>,
@@ -80,7 +80,7 @@ impl BufferShares {
         self.drops_oldest = settings.overflow == Overflow::DropOldest;
     }
 
-    pub(super) const fn set_memory_limit(&mut self, messages: Option<usize>) {
+    pub(crate) const fn set_memory_limit(&mut self, messages: Option<usize>) {
         self.memory_limit = messages;
     }
 

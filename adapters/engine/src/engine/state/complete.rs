@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::keys::Keys;
 use super::replies::PendingReplies;
 use super::report::Reports;
 use super::ticks::OverdueTicks;
@@ -117,17 +116,13 @@ impl RouteCore {
 
     /// Records the first reply to a [pending](Self::is_pending) delivery, and returns its message.
     pub(crate) fn mark_answered(&mut self, id: DeliveryId, now: Instant) -> Option<Arc<Envelope>> {
-        if !self.awaits_sink(id) {
+        if !self.is_pending(id) || self.entries[id.index].is_answered {
             return None;
         }
         self.replies.end(id, CallResult::Succeeded, now);
         let entry = &mut self.entries[id.index];
         entry.is_answered = true;
         Some(Arc::clone(&entry.envelope))
-    }
-
-    fn awaits_sink(&self, id: DeliveryId) -> bool {
-        self.is_pending(id) && !self.entries[id.index].is_answered
     }
 
     pub(crate) fn count_attempt(&mut self, id: DeliveryId) {
@@ -140,7 +135,7 @@ impl RouteCore {
     /// Stops counting a delivery toward the limits of the route and of its key.
     pub(crate) fn exempt_from_limits(&mut self, id: DeliveryId, now: Instant) {
         if !self.is_pending(id)
-            || self.is_one_in_flight_per_key()
+            || self.sink.allows_one_per_key(&self.settings)
             || self.entries[id.index].is_exempt_from_limits
         {
             return;
@@ -282,7 +277,7 @@ impl RouteCore {
                     self.evidence.record_denial(now);
                 }
                 let reason = reason();
-                self.end_backoff(key);
+                self.keys.end_backoff(key);
                 self.reject(index, outcome, cause, reason.clone(), now);
                 if self.settings.tick_period.is_some()
                     && self.activity.rates.failing_at(now).is_some()
@@ -309,7 +304,7 @@ impl RouteCore {
     fn handle_delivery(&mut self, index: usize, serial: u64, outcome: Outcome, now: Instant) {
         let Entry { key, seq, .. } = self.entries[index];
         self.activity.record_delivery(now);
-        self.note_progress();
+        self.outage.record_progress(&mut self.sources);
         self.backlog.record_delivery();
         let is_healthy = self.keys.record_delivery(key);
         self.evidence.record_delivery(key, seq, serial, is_healthy);
@@ -320,7 +315,7 @@ impl RouteCore {
         if scheduled_until.is_some_and(|at| at > now + longest) {
             self.shorten_waits(longest, now);
         }
-        self.end_backoff(key);
+        self.keys.end_backoff(key);
         self.finish_in_order(index, outcome, now);
     }
 
@@ -342,7 +337,7 @@ impl RouteCore {
     /// Takes back a delivery. The message may have arrived, but this does not count as a connection
     /// loss against it.
     pub(crate) fn interrupt(&mut self, id: DeliveryId, now: Instant) {
-        if !self.awaits_sink(id) {
+        if !self.is_pending(id) || self.entries[id.index].is_answered {
             return;
         }
         let index = id.index;
@@ -354,7 +349,8 @@ impl RouteCore {
         entry.attempts += 1;
         entry.may_have_arrived = true;
         entry.was_unconfirmed = true;
-        if self.is_final(index, OutcomeClass::Indeterminate) {
+        let shutdown = self.controls.shutdown;
+        if entry.is_ended_by(OutcomeClass::Indeterminate, shutdown, &self.settings) {
             self.finish(index, Outcome::Indeterminate, now);
         } else {
             self.retry(index, None, now);
@@ -433,9 +429,8 @@ impl RouteCore {
             outcome = accepted.outcome;
         }
         if self.settings.report.is_some() && classify(&outcome) != OutcomeClass::Delivered {
-            self.forget_value(index);
+            self.reports.forget_value(entry);
         }
-        let entry = &self.entries[index];
         let action = action(&outcome, !entry.guarantee.resends());
         if entry.sent_at.is_some() && action != AckAction::Requeue {
             self.activity.record_movement(now);
@@ -478,7 +473,7 @@ impl RouteCore {
     /// sources. With `reopen`, the route then starts again, as after a panic.
     pub(crate) fn close(&mut self, reopen: bool, now: Instant) {
         let mut first_row = u64::MAX;
-        self.keys = Keys::default();
+        self.keys.clear();
         self.ready = Turns::default();
         self.shares.set_over_quota(Vec::new());
         self.reports = Reports::default();

@@ -6,16 +6,19 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::{Entry, Row, State};
 use crate::engine::store::DeadLetter;
+use crate::message::outcome::{DropCause, Reason};
 
 /// The delay before retrying a full dead-letter store.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
-/// The entries in [`State::DeadLettering`](super::State::DeadLettering).
+/// The entries in [`State::DeadLettering`].
 #[derive(Debug, Default)]
 pub(super) struct PendingDeadLetters {
     by_seq: BTreeMap<u64, PendingDeadLetter>,
@@ -43,14 +46,29 @@ enum Step {
 
 impl PendingDeadLetters {
     /// Adds a dead letter. One that `halts` the route is not written, and waits for `take_halted`.
-    pub(super) fn insert(&mut self, seq: u64, index: usize, letter: DeadLetter, halts: bool) {
+    pub(super) fn insert(
+        &mut self,
+        index: usize,
+        entry: &mut Entry,
+        cause: DropCause,
+        reason: Reason,
+        halts: bool,
+    ) {
+        entry.state = State::DeadLettering;
+        let letter = DeadLetter {
+            envelope: Arc::clone(&entry.envelope),
+            cause,
+            reason,
+            attempts: entry.attempts,
+            row: (entry.row == Row::Written).then_some(entry.seq),
+        };
         let step = if halts { Step::Halted } else { Step::New };
         let pending = PendingDeadLetter {
             index,
             letter,
             step,
         };
-        self.by_seq.insert(seq, pending);
+        self.by_seq.insert(entry.seq, pending);
     }
 
     pub(super) fn get(&self, seq: u64) -> Option<&PendingDeadLetter> {

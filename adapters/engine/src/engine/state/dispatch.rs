@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::turns::Rank;
-use super::{RouteCore, State};
-use crate::engine::dedup::DedupId;
+use super::keys::Keys;
+use super::turns::{Rank, Turns};
+use super::window::SendWindow;
+use super::{Entry, RouteCore, State};
+use crate::engine::dedup::{DedupCache, DedupId};
 use crate::engine::settings::Lifetime;
 use crate::engine::sink::{Delivery, DeliveryId};
 use crate::message::outcome::Outcome;
@@ -19,8 +21,68 @@ pub(crate) struct Candidate {
     is_in_key_queue: bool,
 }
 
+impl Keys {
+    /// Returns the message that is sent next. Retries of failing keys take turns with the others.
+    ///
+    /// Failing keys usually have the oldest messages. If those always went first, a few such keys
+    /// could keep a slow destination busy indefinitely.
+    fn next_to_send(&self, ready: &Turns) -> Option<Candidate> {
+        if self.last_sent_was_retry {
+            self.next_in_order(ready).or_else(|| self.next_retry(ready))
+        } else {
+            self.next_retry(ready).or_else(|| self.next_in_order(ready))
+        }
+    }
+
+    /// Returns the next message of the failing key that has waited longest and can send.
+    fn next_retry(&self, ready: &Turns) -> Option<Candidate> {
+        let mut due = self.due_retries.iter();
+        due.find_map(|((_, rank), key)| self.next_of_key(*key, *rank, ready))
+    }
+
+    /// Returns the sendable message whose turn it is, apart from the queues of failing keys.
+    fn next_in_order(&self, ready: &Turns) -> Option<Candidate> {
+        let runnable = self.runnable.first();
+        let of_key = runnable.and_then(|(rank, key)| self.next_of_key(*key, *rank, ready));
+        of_key.or_else(|| {
+            ready.front().map(|(_, index)| Candidate {
+                index,
+                is_in_key_queue: false,
+            })
+        })
+    }
+
+    /// Returns the next message of a key whose queue starts at `first`, unless the main queue has
+    /// an earlier message. That one could have the same key, and must then be sent first.
+    fn next_of_key(&self, key: u64, first: Rank, ready: &Turns) -> Option<Candidate> {
+        if ready.front().is_some_and(|(rank, _)| rank <= first) {
+            return None;
+        }
+        Some(Candidate {
+            index: self.table.get(&key)?.next_index()?,
+            is_in_key_queue: true,
+        })
+    }
+}
+
+impl Entry {
+    fn dedup_id(&self, cache: Option<&DedupCache>) -> Option<DedupId> {
+        // The route repeats this message on purpose, and the cache has it as delivered.
+        if self.has_overtaken {
+            return None;
+        }
+        cache?.id(&self.envelope)
+    }
+
+    /// Returns whether a suspected poison message has to wait. It is sent alone, so that another
+    /// connection loss can be attributed to it.
+    const fn waits_for_empty(&self, window: &SendWindow) -> bool {
+        self.is_suspect() && !window.is_empty()
+    }
+}
+
 impl RouteCore {
-    /// Appends up to `max` messages for the sink, in the order of [`Self::next_queued`].
+    /// Appends up to `max` messages for the sink, in the order of [`Keys::next_to_send`].
     pub(crate) fn take(&mut self, out: &mut Vec<Delivery>, max: usize, now: Instant) {
         self.advance_clock(now);
         let end = out.len().saturating_add(max);
@@ -40,13 +102,13 @@ impl RouteCore {
             if self.finish_if_accepted(index, now) {
                 continue;
             }
-            let dedup_id = self.dedup_id(index);
+            let dedup_id = self.entries[index].dedup_id(self.dedup.as_ref());
             if let Some(id) = dedup_id
                 && self.withhold_duplicate(index, id, now)
             {
                 continue;
             }
-            if self.waits_for_empty_window(index) {
+            if self.entries[index].waits_for_empty(&self.window) {
                 break;
             }
             // The permit comes last, so that only a message that is sent uses one.
@@ -64,7 +126,8 @@ impl RouteCore {
     /// Returns whether `take` would do anything. This decides when the sink is woken, so it must
     /// check every condition that ends the loop of `take`.
     pub(crate) fn has_deliveries(&self, now: Instant) -> bool {
-        let is_due = |candidate: Candidate| !self.waits_for_empty_window(candidate.index);
+        let is_due =
+            |candidate: Candidate| !self.entries[candidate.index].waits_for_empty(&self.window);
         self.may_send()
             && self.next_queued().is_some_and(is_due)
             && self.throttle.wait_until(now).is_none()
@@ -79,51 +142,13 @@ impl RouteCore {
         self.window.is_open(max_in_flight) && self.replies.has_room() && self.controls.may_send()
     }
 
-    /// Returns the message that is sent next. Retries of failing keys take turns with the others.
-    ///
-    /// Failing keys usually have the oldest messages. If those always went first, a few such keys
-    /// could keep a slow destination busy indefinitely.
     pub(crate) fn next_queued(&self) -> Option<Candidate> {
-        if self.keys.last_sent_was_retry {
-            self.next_in_order().or_else(|| self.next_retry())
-        } else {
-            self.next_retry().or_else(|| self.next_in_order())
-        }
-    }
-
-    /// Returns the next message of the failing key that has waited longest and can send.
-    fn next_retry(&self) -> Option<Candidate> {
-        let mut due = self.keys.due_retries.iter();
-        due.find_map(|((_, rank), key)| self.next_of_key(*key, *rank))
-    }
-
-    /// Returns the sendable message whose turn it is, apart from the queues of failing keys.
-    fn next_in_order(&self) -> Option<Candidate> {
-        let runnable = self.keys.runnable.first();
-        let of_key = runnable.and_then(|(rank, key)| self.next_of_key(*key, *rank));
-        of_key.or_else(|| {
-            self.ready.front().map(|(_, index)| Candidate {
-                index,
-                is_in_key_queue: false,
-            })
-        })
+        self.keys.next_to_send(&self.ready)
     }
 
     /// Returns whether no message is in flight or can be sent.
     pub(super) fn is_sink_idle(&self) -> bool {
         self.window.is_empty() && self.next_queued().is_none()
-    }
-
-    /// Returns the next message of a key whose queue starts at `first`, unless the main queue has
-    /// an earlier message. That one could have the same key, and must then be sent first.
-    fn next_of_key(&self, key: u64, first: Rank) -> Option<Candidate> {
-        if self.ready.front().is_some_and(|(rank, _)| rank <= first) {
-            return None;
-        }
-        Some(Candidate {
-            index: self.keys.table.get(&key)?.next_index()?,
-            is_in_key_queue: true,
-        })
     }
 
     /// Moves a message from the main queue to that of its key, if any, and returns whether it did.
@@ -162,16 +187,6 @@ impl RouteCore {
         true
     }
 
-    fn dedup_id(&self, index: usize) -> Option<DedupId> {
-        let dedup = self.dedup.as_ref()?;
-        let entry = &self.entries[index];
-        // The route repeats this message on purpose, and the cache has it as delivered.
-        if entry.has_overtaken {
-            return None;
-        }
-        dedup.id(&entry.envelope)
-    }
-
     /// Filters a duplicate of a delivered message, or delays a duplicate of one in flight. Returns
     /// whether it did either.
     fn withhold_duplicate(&mut self, index: usize, id: DedupId, now: Instant) -> bool {
@@ -200,12 +215,6 @@ impl RouteCore {
         true
     }
 
-    /// Returns whether a suspected poison message has to wait. It is sent alone, so that another
-    /// connection loss can be attributed to it.
-    fn waits_for_empty_window(&self, index: usize) -> bool {
-        self.entries[index].is_suspect() && !self.window.is_empty()
-    }
-
     /// Marks an entry as in flight. `leave_sink` is the inverse.
     fn start_delivery(
         &mut self,
@@ -218,7 +227,9 @@ impl RouteCore {
         {
             dedup.record_sent(id);
         }
-        self.link(index);
+        if self.entries[index].needs_link(&self.sink, &self.settings) {
+            self.send_lists.link(index, &mut self.entries);
+        }
         let entry = &mut self.entries[index];
         let serial = self.window.add(entry.is_suspect());
         entry.state = State::InFlight {
@@ -281,7 +292,7 @@ impl RouteCore {
         self.ready.record_sent(entry.turn);
         self.keys.last_sent_was_retry = false;
         let has_state = !self.keys.table.is_empty() && self.keys.table.contains_key(&key_id);
-        if !has_state && !self.is_one_in_flight_per_key() {
+        if !has_state && !self.sink.allows_one_per_key(&self.settings) {
             return;
         }
         // `get_or_add` would scan all entries, and count this one a second time.

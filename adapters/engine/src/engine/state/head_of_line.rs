@@ -1,5 +1,6 @@
 //! Detects head-of-line blocking: an ordering key that has to wait, and holds up the others.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -7,7 +8,9 @@ use tokio::time::Instant;
 use super::evidence::{PROBE_AFTER, Successes};
 use super::key_state::{Wait, WaitCause};
 use super::keys::Key;
+use super::memory::Entries;
 use super::spool_policy::SPOOL_AFTER;
+use super::{Entry, State};
 
 /// How long a key may wait before its messages are moved to the spool.
 const SPOOL_KEY_AFTER: Duration = Duration::from_secs(2);
@@ -84,6 +87,22 @@ impl HeadOfLine {
         if let Some(wait) = key.state.wait_mut() {
             wait.blocks_others = is_marked;
         }
+    }
+
+    /// Returns the keys with a message that the destination has left unanswered while it accepted
+    /// later ones, if that holds back the source's acknowledgements.
+    pub(super) fn unanswered_keys(&self, entries: &Entries, now: Instant) -> BTreeSet<u64> {
+        if !self.acks_in_order {
+            return BTreeSet::new();
+        }
+        let is_unanswered = |entry: &&Entry| {
+            matches!(entry.state, State::InFlight { .. })
+                && self.successes.has_later_than(entry.seq)
+                && entry.sent_at.is_some_and(|at| at + SPOOL_AFTER <= now)
+        };
+        let entries = entries.iter().map(|(_, entry)| entry);
+        let unanswered = entries.filter(is_unanswered);
+        unanswered.map(|entry| entry.key).collect()
     }
 
     /// Returns whether a key is waiting and may be blocking the messages of other keys.

@@ -14,10 +14,10 @@ use super::evidence::{Evidence, KeyEvidence};
 use super::key_state::{KeyState, Wait};
 use super::memory::Entries;
 use super::order::Overtaking;
+use super::read::RetryBudget;
 use super::turns::Rank;
 use super::window::SendWindow;
 use super::{Entry, RouteCore, Row, State};
-use crate::engine::settings::Ordering;
 
 /// A key with fewer messages than this in memory fetches more of its skipped rows.
 const REFILL_BELOW: usize = 64;
@@ -95,7 +95,8 @@ pub(super) struct Keys {
     pub(super) needs_retry_row: BTreeSet<(RetryRow, u64)>,
     /// Whether a message of a key without a backoff has been delivered since `table` was last
     /// empty.
-    pub(super) other_keys_delivering: bool,
+    other_keys_delivering: bool,
+    pub(super) retry_budget: RetryBudget,
 }
 
 impl Keys {
@@ -149,6 +150,42 @@ impl Keys {
     /// Returns whether an entry holds up other keys, because its key or its consumer is stalled.
     pub(super) fn blocks_others(&self, entry: &Entry) -> bool {
         entry.is_exempt_from_limits || self.table.get(&entry.key).is_some_and(Key::blocks_others)
+    }
+
+    /// Ends a key's retry backoff, unless the outcome belongs to a message sent before the failure.
+    pub(super) fn end_backoff(&mut self, id: u64) {
+        if let Some(key) = self.table.get_mut(&id) {
+            if key.wait().is_some() {
+                self.retry_budget.on_recovery();
+            }
+            key.state.end_wait();
+        }
+    }
+
+    /// Returns the interval between two ticks as a multiple of [`TICK`](super::timers::TICK).
+    pub(super) fn tick_factor(&self, keys_per_tick: usize) -> u32 {
+        1 + (self.table.len() / keys_per_tick).min(4) as u32
+    }
+
+    /// Returns the messages that the route keeps while it is suspended because the destination
+    /// stalled. Retrying them is the only way to detect that the stall has ended, which justifies a
+    /// possible duplicate.
+    pub(super) fn kept_during_stall(&self, entries: &Entries) -> Vec<usize> {
+        let mut seen = BTreeSet::new();
+        let mut kept = entries.select(|_| true);
+        kept.retain(|index| {
+            let entry = &entries[*index];
+            entry.state == State::DeadLettering
+                || (seen.insert(entry.key) && self.table.contains_key(&entry.key))
+        });
+        kept
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self {
+            retry_budget: std::mem::take(&mut self.retry_budget),
+            ..Self::default()
+        };
     }
 }
 
@@ -323,17 +360,9 @@ impl Key {
 }
 
 impl RouteCore {
-    /// Returns whether each key may have only one message in flight.
-    pub(super) fn is_one_in_flight_per_key(&self) -> bool {
-        let stops = self.settings.dead_letter == crate::engine::DeadLetterTarget::Stop;
-        self.sink.is_one_per_key
-            || self.settings.orders_replies
-            || self.settings.ordering != Ordering::None && (!self.sink.preserves_order || stops)
-    }
-
     /// Advances a key's state and updates the indexes. Removes the key if it is no longer needed.
     pub(super) fn refresh_key(&mut self, id: u64, now: Instant) {
-        let is_one_per_key = self.is_one_in_flight_per_key();
+        let is_one_per_key = self.sink.allows_one_per_key(&self.settings);
         let keys = &mut self.keys;
         let Some(key) = keys.table.get_mut(&id) else {
             return;

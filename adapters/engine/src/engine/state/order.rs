@@ -17,8 +17,8 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use super::memory::Entries;
-use super::{Entry, RouteCore};
-use crate::engine::settings::Ordering;
+use super::{Entry, RouteCore, SinkState};
+use crate::engine::settings::{Ordering, RouteSettings};
 use crate::message::id::MessageId;
 use crate::message::outcome::Outcome;
 
@@ -36,6 +36,20 @@ pub(super) struct SendLists {
 }
 
 impl SendLists {
+    /// Appends an entry that is being sent to the list of its key.
+    pub(super) fn link(&mut self, index: usize, entries: &mut Entries) {
+        let entry = &mut entries[index];
+        let previous = self.tails.insert(entry.key, index);
+        entry.order = SendOrder {
+            previous,
+            next: None,
+            is_linked: true,
+        };
+        if let Some(previous) = previous {
+            entries[previous].order.next = Some(index);
+        }
+    }
+
     /// Removes an entry from the list of its key. The caller then calls `complete_deferred`.
     pub(super) fn unlink(&mut self, index: usize, entries: &mut Entries) {
         let entry = &mut entries[index];
@@ -92,6 +106,14 @@ pub(super) struct Overtaking {
 }
 
 impl Entry {
+    /// Returns whether the message joins the list of its key when it is sent.
+    pub(super) fn needs_link(&self, sink: &SinkState, settings: &RouteSettings) -> bool {
+        (settings.plan.best().resends() || self.guarantee.resends())
+            && !self.is_request()
+            && sink.has_ordered_destination(settings)
+            && !sink.allows_one_per_key(settings)
+    }
+
     /// Returns whether the route may give up this queued message, to make room or after its timeout.
     /// One that was accepted stays, because it is sent again if an earlier one is accepted after it.
     pub(super) const fn may_be_removed(&self) -> bool {
@@ -100,37 +122,6 @@ impl Entry {
 }
 
 impl RouteCore {
-    /// Returns whether the sink's messages go to one receiver, in order. The consumers of a listener
-    /// do not count: like a broker, the gateway never repeats what one of them has acknowledged.
-    fn has_ordered_destination(&self) -> bool {
-        self.sink.preserves_order
-            && self.sink.has_consumers.is_none()
-            && !self.settings.pass_through
-    }
-
-    /// Appends an entry that is being sent to the list of its key.
-    pub(super) fn link(&mut self, index: usize) {
-        let resends =
-            self.settings.plan.best().resends() || self.entries[index].guarantee.resends();
-        if !resends
-            || self.entries[index].is_request()
-            || !self.has_ordered_destination()
-            || self.is_one_in_flight_per_key()
-        {
-            return;
-        }
-        let entry = &mut self.entries[index];
-        let previous = self.send_lists.tails.insert(entry.key, index);
-        entry.order = SendOrder {
-            previous,
-            next: None,
-            is_linked: true,
-        };
-        if let Some(previous) = previous {
-            self.entries[previous].order.next = Some(index);
-        }
-    }
-
     /// Handles the deferred confirmations from `next` on, if no message before them is in flight.
     pub(super) fn complete_deferred(&mut self, mut next: Option<usize>, now: Instant) {
         while let Some(index) = next
@@ -180,7 +171,7 @@ impl RouteCore {
         if entry.is_request() || !self.keys.table.contains_key(&entry.key) {
             return self.finish(index, outcome, now);
         }
-        let may_resend = (self.has_ordered_destination()
+        let may_resend = (self.sink.has_ordered_destination(&self.settings)
             || self.settings.ordering != Ordering::None)
             && entry.guarantee.resends()
             && !entry.recalled;

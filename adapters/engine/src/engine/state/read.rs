@@ -11,10 +11,12 @@ use std::ops::Range;
 use tokio::time::Instant;
 
 use super::key_state::WaitCause;
-use super::keys::Key;
+use super::keys::{Key, Keys};
 use super::sender::key_of;
+use super::spool::Spool;
 use super::{ENTRY_OVERHEAD, PendingMessage, Phase, RouteCore, Row};
 use crate::engine::counters::MessageKind;
+use crate::engine::settings::RouteSettings;
 use crate::engine::store::{Rows, SpoolRow};
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome};
@@ -81,6 +83,82 @@ pub(super) struct Page {
     pub(super) expendable: Vec<u64>,
 }
 
+impl NextRead {
+    /// Chooses the rows for `room` bytes. Returns them, the request for the store, and its most bytes.
+    pub(super) fn select(
+        self,
+        keys: &mut Keys,
+        spool: &Spool,
+        room: usize,
+    ) -> (Selection, Rows, usize) {
+        let max_bytes = |rows: usize| room.saturating_sub(rows * ENTRY_OVERHEAD).max(1);
+        let skipped = match self {
+            Self::Unread(range, limit) => {
+                let rows = Rows::Range(range.clone(), limit);
+                return (Selection::Unread(range), rows, max_bytes(limit));
+            }
+            Self::Stuck(key) => spool.oldest_skipped([key].into_iter(), 1),
+            Self::Released(limit) => {
+                let released = keys.needs_refill.iter().take(limit);
+                spool.oldest_skipped(released.map(|(_, id)| *id), limit)
+            }
+            Self::Retries(limit) => {
+                let mut rows = Vec::new();
+                for ((_, seq), id) in keys.needs_retry_row.iter().take(limit) {
+                    if keys.retry_budget.0 == 0 {
+                        break;
+                    }
+                    keys.retry_budget.spend(&keys.table[id]);
+                    rows.push((*seq, *id));
+                }
+                rows.sort_unstable();
+                rows
+            }
+        };
+        let rows = Rows::List(skipped.iter().map(|(seq, _)| *seq).collect());
+        let max_bytes = max_bytes(skipped.len());
+        (Selection::Skipped(skipped), rows, max_bytes)
+    }
+}
+
+impl Page {
+    /// Finds out what a read has covered, and which of its rows have to be removed.
+    pub(super) fn new(
+        mut selection: Selection,
+        mut rows: Vec<SpoolRow>,
+        keys: &Keys,
+        spool: &Spool,
+        settings: &RouteSettings,
+    ) -> Self {
+        // The store may have stopped at a limit, but only after at least one row.
+        let last = rows.last().map(|row| row.seq);
+        match &mut selection {
+            Selection::Unread(range) => {
+                range.end = last.map_or(range.end, |last| last + 1);
+                rows.retain(|row| !spool.has_passed(row.seq));
+            }
+            Selection::Skipped(seqs) => {
+                seqs.retain(|(seq, _)| last.is_none_or(|last| *seq <= last));
+            }
+        }
+        let is_unread = matches!(selection, Selection::Unread(_));
+        let is_removed = |envelope: &Envelope| {
+            let is_read_later = is_unread
+                && settings.spool.takes_late()
+                && keys.is_skipped(key_of(envelope, settings));
+            !is_read_later && !settings.guarantee(envelope).is_kept()
+        };
+        let removed = rows
+            .iter()
+            .filter(|row| row.envelope.as_ref().is_some_and(is_removed));
+        Self {
+            expendable: removed.map(|row| row.seq).collect(),
+            selection,
+            rows,
+        }
+    }
+}
+
 impl RouteCore {
     pub(super) fn next_read(&self) -> Option<NextRead> {
         let keys = &self.keys;
@@ -98,7 +176,7 @@ impl RouteCore {
         let limit = limit.min(READ_ROWS);
         // Sources refill a full buffer at once, and it may be full of messages that wait for this row.
         let may_overdraw = is_sink_idle || !self.shares.is_overdrawn(READ_ROWS, usage);
-        let has_retries = !keys.needs_retry_row.is_empty() && self.retry_budget.0 > 0;
+        let has_retries = !keys.needs_retry_row.is_empty() && keys.retry_budget.0 > 0;
         if has_retries && (limit > 0 || may_overdraw) {
             return Some(NextRead::Retries(limit.max(1)));
         }
@@ -117,70 +195,6 @@ impl RouteCore {
     /// Returns whether messages may move from the spool to the sink.
     pub(super) fn is_delivering(&self) -> bool {
         self.controls.phase == Phase::Running && !self.controls.is_paused() && self.is_connected()
-    }
-
-    /// Chooses the rows of a read. Returns them, the request for the store, and its most bytes.
-    pub(super) fn select_rows(&mut self, next: NextRead) -> (Selection, Rows, usize) {
-        let room = self
-            .shares
-            .room_for_backlog(self.is_sink_idle(), self.usage());
-        let max_bytes = |rows: usize| room.saturating_sub(rows * ENTRY_OVERHEAD).max(1);
-        let skipped = match next {
-            NextRead::Unread(range, limit) => {
-                let rows = Rows::Range(range.clone(), limit);
-                return (Selection::Unread(range), rows, max_bytes(limit));
-            }
-            NextRead::Stuck(key) => self.spool.oldest_skipped([key].into_iter(), 1),
-            NextRead::Released(limit) => {
-                let keys = self.keys.needs_refill.iter().take(limit);
-                self.spool.oldest_skipped(keys.map(|(_, id)| *id), limit)
-            }
-            NextRead::Retries(limit) => {
-                let mut rows = Vec::new();
-                for ((_, seq), id) in self.keys.needs_retry_row.iter().take(limit) {
-                    if self.retry_budget.0 == 0 {
-                        break;
-                    }
-                    self.retry_budget.spend(&self.keys.table[id]);
-                    rows.push((*seq, *id));
-                }
-                rows.sort_unstable();
-                rows
-            }
-        };
-        let rows = Rows::List(skipped.iter().map(|(seq, _)| *seq).collect());
-        let max_bytes = max_bytes(skipped.len());
-        (Selection::Skipped(skipped), rows, max_bytes)
-    }
-
-    /// Finds out what a read has covered, and which of its rows have to be removed.
-    pub(super) fn review_rows(&self, mut selection: Selection, mut rows: Vec<SpoolRow>) -> Page {
-        // The store may have stopped at a limit, but only after at least one row.
-        let last = rows.last().map(|row| row.seq);
-        match &mut selection {
-            Selection::Unread(range) => {
-                range.end = last.map_or(range.end, |last| last + 1);
-                rows.retain(|row| !self.spool.has_passed(row.seq));
-            }
-            Selection::Skipped(seqs) => {
-                seqs.retain(|(seq, _)| last.is_none_or(|last| *seq <= last));
-            }
-        }
-        let is_unread = matches!(selection, Selection::Unread(_));
-        let is_removed = |envelope: &Envelope| {
-            let is_read_later = is_unread
-                && self.settings.spool.takes_late()
-                && self.keys.is_skipped(key_of(envelope, &self.settings));
-            !is_read_later && !self.settings.guarantee(envelope).is_kept()
-        };
-        let removed = rows
-            .iter()
-            .filter(|row| row.envelope.as_ref().is_some_and(is_removed));
-        Page {
-            expendable: removed.map(|row| row.seq).collect(),
-            selection,
-            rows,
-        }
     }
 
     /// Queues or skips the rows of a read, and counts those that are missing as dropped.

@@ -7,12 +7,12 @@ use tracing::error;
 
 use super::dead_letters::PendingDeadLetter;
 use super::failures::Step;
-use super::{RouteCore, Row, State};
+use super::{RouteCore, Row};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::DeadLetterTarget;
-use crate::engine::store::{DeadLetter, StoreUnavailable};
+use crate::engine::store::StoreUnavailable;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 
 impl RouteCore {
@@ -66,7 +66,9 @@ impl RouteCore {
                 self.finish(index, Outcome::Unavailable, now);
             }
             DeadLetterTarget::Source | DeadLetterTarget::Store if self.has_store => {
-                self.add_dead_letter(index, cause, reason);
+                let halts = self.settings.dead_letter == DeadLetterTarget::Stop;
+                self.dead_letters
+                    .insert(index, &mut self.entries[index], cause, reason, halts);
             }
             DeadLetterTarget::Source | DeadLetterTarget::Store | DeadLetterTarget::Discard => {
                 self.finish(index, outcome, now);
@@ -85,7 +87,8 @@ impl RouteCore {
         let entry = &mut self.entries[index];
         // The filter or an adapter rejected this message, so it must not be queued for the sink.
         if entry.sent_at.is_none() && cause != DropCause::Expired {
-            return self.add_dead_letter(index, cause, reason);
+            let halts = self.settings.dead_letter == DeadLetterTarget::Stop;
+            return self.dead_letters.insert(index, entry, cause, reason, halts);
         }
         // The count and the timeout start over, or the message would halt the route again at once.
         entry.connection_losses = 0;
@@ -98,20 +101,6 @@ impl RouteCore {
         let key = entry.key;
         self.retry(index, None, now);
         self.refresh_key(key, now);
-    }
-
-    fn add_dead_letter(&mut self, index: usize, cause: DropCause, reason: Reason) {
-        let entry = &mut self.entries[index];
-        entry.state = State::DeadLettering;
-        let letter = DeadLetter {
-            envelope: Arc::clone(&entry.envelope),
-            cause,
-            reason,
-            attempts: entry.attempts,
-            row: (entry.row == Row::Written).then_some(entry.seq),
-        };
-        let halts = self.settings.dead_letter == DeadLetterTarget::Stop;
-        self.dead_letters.insert(entry.seq, index, letter, halts);
     }
 
     pub(super) fn dead_letter_written(
@@ -144,7 +133,7 @@ impl RouteCore {
             self.calls.room_was_made();
         }
         self.dead_letters.remove(seq);
-        self.note_progress();
+        self.outage.record_progress(&mut self.sources);
         self.finish(index, outcome, now);
     }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::buffer_shares::Amount;
+use super::memory::Entries;
 use super::{Entry, PendingMessage, Phase, RouteCore, State};
 use crate::engine::ack::AckAction;
 use crate::message::outcome::Outcome;
@@ -30,7 +31,7 @@ pub(super) struct Reports {
     /// The keys of `topics`, oldest first.
     by_age: VecDeque<u128>,
     /// The topic of each held entry, by the end of its wait and its index.
-    pub(super) held: BTreeMap<(Instant, usize), u128>,
+    held: BTreeMap<(Instant, usize), u128>,
     /// The size of the held entries. They do not count toward the buffer.
     held_bytes: usize,
 }
@@ -56,6 +57,29 @@ impl Reports {
         Amount {
             messages: self.held.len(),
             bytes: self.held_bytes,
+        }
+    }
+
+    /// Returns the end of the first wait, and its topic.
+    pub(super) fn first_held(&self) -> Option<(Instant, u128)> {
+        let (&(until, _), &topic) = self.held.first_key_value()?;
+        Some((until, topic))
+    }
+
+    fn take_held(&mut self, topic: u128, entries: &Entries) -> Option<(Instant, usize)> {
+        let held = self.topics.get_mut(&topic)?.held.take()?;
+        self.held.remove(&held);
+        self.held_bytes -= entries[held.1].size;
+        Some(held)
+    }
+
+    /// Forgets the value of an entry's topic, because the destination does not get the entry.
+    pub(super) fn forget_value(&mut self, entry: &Entry) {
+        if entry.state != State::Held
+            && let Some(sample) = entry.envelope.sample()
+            && let Some(state) = self.topics.get_mut(&sample.topic)
+        {
+            state.value = None;
         }
     }
 }
@@ -95,7 +119,8 @@ impl RouteCore {
         let entry = &self.entries[index];
         let Some(sample) = entry.envelope.sample() else {
             // It may overwrite the value of any topic.
-            self.reset_reports(now);
+            self.release_reports(None, now);
+            self.reports = Reports::default();
             return self.enqueue(index, now);
         };
         let seq = entry.seq;
@@ -165,7 +190,7 @@ impl RouteCore {
 
     /// Holds an entry until `until`, or replaces the entry that its topic holds.
     fn hold(&mut self, topic: u128, index: usize, until: Instant, now: Instant) {
-        let replaced = self.take_held(topic);
+        let replaced = self.reports.take_held(topic, &self.entries);
         let until = replaced.map_or(until, |(until, _)| until);
         let state = self.reports.topics.entry(topic).or_default();
         state.held = Some((until, index));
@@ -195,22 +220,16 @@ impl RouteCore {
                 }
             }
         }
-        while self.reports.held_bytes > self.settings.buffer_bytes {
-            if !self.release_first(None, now) {
-                break;
-            }
+        // Held messages do not count toward the buffer, so they need a limit of their own.
+        while self.reports.held_bytes > self.settings.buffer_bytes
+            && let Some((_, topic)) = self.reports.first_held()
+        {
+            self.release_held(topic, now);
         }
     }
 
-    fn take_held(&mut self, topic: u128) -> Option<(Instant, usize)> {
-        let held = self.reports.topics.get_mut(&topic)?.held.take()?;
-        self.reports.held.remove(&held);
-        self.reports.held_bytes -= self.entries[held.1].size;
-        Some(held)
-    }
-
     fn release_held(&mut self, topic: u128, now: Instant) {
-        let Some((_, index)) = self.take_held(topic) else {
+        let Some((_, index)) = self.reports.take_held(topic, &self.entries) else {
             return;
         };
         self.advance_clock(now);
@@ -231,42 +250,18 @@ impl RouteCore {
         self.enqueue(index, now);
     }
 
-    /// Releases the entry whose wait ends first, unless that is after `limit`.
-    fn release_first(&mut self, limit: Option<Instant>, now: Instant) -> bool {
-        let Some((&(until, _), &topic)) = self.reports.held.first_key_value() else {
-            return false;
-        };
-        if limit.is_some_and(|limit| until > limit) {
-            return false;
-        }
-        self.release_held(topic, now);
-        true
-    }
-
     /// Releases the entries whose wait ends by `limit`, or all.
-    pub(crate) fn release_reports(&mut self, limit: Option<Instant>, now: Instant) {
-        while self.release_first(limit, now) {}
-    }
-
-    pub(super) fn reset_reports(&mut self, now: Instant) {
-        self.release_reports(None, now);
-        self.reports = Reports::default();
+    pub(super) fn release_reports(&mut self, limit: Option<Instant>, now: Instant) {
+        while let Some((until, topic)) = self.reports.first_held()
+            && limit.is_none_or(|limit| until <= limit)
+        {
+            self.release_held(topic, now);
+        }
     }
 
     fn suppress(&mut self, index: usize, now: Instant) {
         // `forget_value` ignores a held entry, so the topic keeps its last forwarded value.
         self.entries[index].state = State::Held;
         self.finish(index, Outcome::Filtered, now);
-    }
-
-    /// Forgets the value of an entry's topic, because the destination does not get the entry.
-    pub(super) fn forget_value(&mut self, index: usize) {
-        let entry = &self.entries[index];
-        if entry.state != State::Held
-            && let Some(sample) = entry.envelope.sample()
-            && let Some(state) = self.reports.topics.get_mut(&sample.topic)
-        {
-            state.value = None;
-        }
     }
 }

@@ -7,10 +7,11 @@ use tokio::time::Instant;
 use super::evidence::{Fault, OtherKeys, SUSPECT_AFTER, UncertainFailure};
 use super::failures::Step;
 use super::key_state::{KeyState, Wait, WaitCause};
+use super::shutdown::{SHUTTING_DOWN, Shutdown};
 use super::ticks::poll_backoff;
 use super::{Entry, OutcomeClass, RouteCore, Row, classify};
 use crate::engine::SpanEvent;
-use crate::engine::settings::{DeadLetterTarget, Unroutable};
+use crate::engine::settings::{DeadLetterTarget, RouteSettings, Unroutable};
 use crate::message::envelope::SourceKind;
 use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
 
@@ -22,31 +23,23 @@ impl Entry {
     pub(super) const fn is_suspect(&self) -> bool {
         self.connection_losses >= SUSPECT_AFTER
     }
+
+    /// Returns whether a failure ends the message instead of causing a retry.
+    pub(super) fn is_ended_by(
+        &self,
+        class: OutcomeClass,
+        shutdown: Shutdown,
+        settings: &RouteSettings,
+    ) -> bool {
+        // A shutdown prefers a duplicate to a loss.
+        let is_resent = self.guarantee.resends() || shutdown.stores(self.guarantee, settings);
+        settings.pass_through
+            || self.is_request()
+            || (class == OutcomeClass::Indeterminate && !is_resent)
+    }
 }
 
 impl RouteCore {
-    /// Ends a key's retry backoff, unless the outcome belongs to a message sent before the failure.
-    pub(super) fn end_backoff(&mut self, key: u64) {
-        if let Some(key) = self.keys.table.get_mut(&key) {
-            if key.wait().is_some() {
-                self.retry_budget.on_recovery();
-            }
-            key.state.end_wait();
-        }
-    }
-
-    /// Returns whether a failure ends a message that would otherwise be retried.
-    pub(super) fn is_final(&self, index: usize, class: OutcomeClass) -> bool {
-        let entry = &self.entries[index];
-        // A shutdown prefers a duplicate to a loss.
-        let shutdown = self.controls.shutdown;
-        let is_resent =
-            entry.guarantee.resends() || shutdown.stores(entry.guarantee, &self.settings);
-        self.settings.pass_through
-            || entry.is_request()
-            || (class == OutcomeClass::Indeterminate && !is_resent)
-    }
-
     pub(super) fn handle_failure(
         &mut self,
         index: usize,
@@ -61,7 +54,7 @@ impl RouteCore {
         // A fan-out never waits for one slow subscriber if the message may be lost.
         let is_lost = matches!(outcome, Outcome::Published { dropped: 1.., .. })
             && !entry.guarantee.resends();
-        if is_lost || self.is_final(index, class) {
+        if is_lost || entry.is_ended_by(class, self.controls.shutdown, &self.settings) {
             let is_request = entry.is_request();
             if is_request && class == OutcomeClass::NoSubscriber {
                 let rates = &mut self.activity.rates;
@@ -81,7 +74,7 @@ impl RouteCore {
             // Only a shutdown keeps such a message. It is not sent again until the next start.
             OutcomeClass::Indeterminate if !entry.guarantee.resends() => {
                 self.retry(index, None, now);
-                self.stop_sending(now);
+                self.set_hold(Some(SHUTTING_DOWN), now);
             }
             OutcomeClass::Indeterminate => {
                 self.handle_connection_loss(index, reason, was_alone, now)
@@ -127,11 +120,11 @@ impl RouteCore {
                 };
                 self.activity.rates.record_success(Step::Destination, now);
                 self.activity.forget_failed_ticks();
-                self.end_backoff(key);
+                self.keys.end_backoff(key);
                 self.finish(index, outcome, now);
             }
             Unroutable::DeadLetter => {
-                self.end_backoff(key);
+                self.keys.end_backoff(key);
                 self.reject(index, outcome, DropCause::Unroutable, reason, now);
             }
         }
@@ -171,14 +164,14 @@ impl RouteCore {
             Some(Fault::Message) => {
                 let reason = reason
                     .map_text(|text| format!("{text} (a later message of the topic was accepted)"));
-                self.end_backoff(key);
+                self.keys.end_backoff(key);
                 self.reject(index, outcome, cause, reason, now);
             }
             Some(Fault::Key) => {
                 let evidence = "the topic has failed for ten minutes while others were accepted";
                 let reason = reason.map_text(|text| format!("{text} ({evidence})"));
                 self.evidence.record_denial(now);
-                self.end_backoff(key);
+                self.keys.end_backoff(key);
                 self.reject(index, outcome, cause, reason, now);
             }
             None => {

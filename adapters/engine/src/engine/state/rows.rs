@@ -29,7 +29,7 @@ const APPEND_ROWS: usize = 1024;
 
 /// The running and the outstanding calls to the store.
 #[derive(Debug, Default)]
-pub(super) struct StoreCalls {
+pub(crate) struct StoreCalls {
     /// Entries that need a row.
     unwritten: BTreeSet<(u64, usize)>,
     appending: Option<Vec<(u64, usize)>>,
@@ -80,7 +80,7 @@ impl StoreCalls {
     }
 
     /// Returns whether no write or removal is running, and no row waits to be removed.
-    pub(super) fn is_flushed(&self) -> bool {
+    pub(crate) fn is_flushed(&self) -> bool {
         self.finished.is_empty() && self.removing.is_none() && self.appending.is_none()
     }
 
@@ -168,11 +168,6 @@ impl RouteCore {
         self.counters.filtered += self.backlog.remove_unknown(messages, payload_bytes);
     }
 
-    /// Returns whether no store calls are running or outstanding.
-    pub(crate) fn is_store_idle(&self) -> bool {
-        self.calls.is_flushed()
-    }
-
     /// Returns whether `poll_store` may return a request.
     pub(crate) fn has_store_requests(&self) -> bool {
         let calls = &self.calls;
@@ -230,7 +225,10 @@ impl RouteCore {
             && self.calls.can_read()
             && let Some(next) = self.next_read()
         {
-            let (selection, rows, max_bytes) = self.select_rows(next);
+            let room = self
+                .shares
+                .room_for_backlog(self.is_sink_idle(), self.usage());
+            let (selection, rows, max_bytes) = next.select(&mut self.keys, &self.spool, room);
             self.calls.reading = Reading::Busy(selection);
             return Some(StoreRequest::Read(rows, max_bytes));
         }
@@ -381,7 +379,7 @@ impl RouteCore {
         let Ok(rows) = result else {
             return self.calls.fail(now);
         };
-        let page = self.review_rows(selection, rows);
+        let page = Page::new(selection, rows, &self.keys, &self.spool, &self.settings);
         if page.expendable.is_empty() {
             return self.load(page, now);
         }

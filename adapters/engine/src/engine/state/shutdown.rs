@@ -20,6 +20,8 @@ use crate::engine::settings::RouteSettings;
 /// How long an at-most-once message without a deadline lasts if only a shutdown has stored it. That
 /// covers a restart, but an old command does not arrive days later.
 const STORED_LIFETIME: Duration = Duration::from_secs(600);
+/// The reason for a hold that leaves the queued messages to the store, or to their sources.
+pub(super) const SHUTTING_DOWN: &str = "the gateway is shutting down";
 
 /// The progress of the process's shutdown.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -84,13 +86,8 @@ impl RouteCore {
     pub(crate) fn remove_sink(&mut self, epoch: u64, now: Instant) {
         self.abandon_deliveries(epoch, now);
         if epoch == self.epoch && self.controls.shutdown != Shutdown::No {
-            self.stop_sending(now);
+            self.set_hold(Some(SHUTTING_DOWN), now);
         }
-    }
-
-    /// Leaves the queued messages to the store, or to their sources.
-    pub(super) fn stop_sending(&mut self, now: Instant) {
-        self.set_hold(Some("the gateway is shutting down"), now);
     }
 
     /// Requests the rows of all messages that would be lost.

@@ -8,8 +8,11 @@ use std::collections::BTreeSet;
 use rustc_hash::{FxHashMap, FxHashSet};
 use tokio::time::Instant;
 
+use super::keys::Keys;
+use super::memory::Entries;
+use super::sources::Sources;
 use super::spool::Arrival;
-use super::spool_policy::{Delay, SPOOL_AFTER, SpoolReason, UnspooledMessage};
+use super::spool_policy::{Delay, SpoolReason, UnspooledMessage};
 use super::{Entry, Phase, RouteCore, Row, State};
 use crate::engine::settings::WhenSlow;
 
@@ -37,18 +40,41 @@ impl Entry {
     }
 }
 
+impl Delay {
+    /// Measures the wait of the messages whose sources follow the route's plan.
+    fn of(entries: &Entries, keys: &Keys, sources: &Sources, now: Instant) -> Self {
+        let mut delay = Self::default();
+        for entry in entries.one_way() {
+            // Such a message is spooled by itself, and says nothing about the other keys.
+            let is_isolated = keys.blocks_others(entry);
+            let is_waiting = matches!(entry.state, State::Queued | State::InFlight { .. });
+            if is_waiting && !is_isolated && sources.when_slow(entry).follows_plan() {
+                delay.undelivered += 1;
+                delay.longest_wait = delay.longest_wait.max(now - entry.admitted_at);
+            }
+        }
+        delay
+    }
+}
+
 impl RouteCore {
     /// Writes the messages in memory that have a reason to be on disk.
     pub(super) fn spool_waiting(&mut self, now: Instant) {
+        let head_of_line = self.head_of_line();
+        let mut unanswered = BTreeSet::new();
         if self.settings.can_spool {
-            let head_of_line = self.head_of_line();
             for key in self.keys.table.values_mut() {
                 head_of_line.mark(key, now);
             }
+            if !self.window.is_empty() {
+                unanswered = head_of_line.unanswered_keys(&self.entries, now);
+            }
         }
-        let delay = self.measure_delay(now);
+        let mut delay = Delay::of(&self.entries, &self.keys, &self.sources, now);
+        if self.settings.spool.takes_late() {
+            delay.full_windows = self.sources.sample_windows();
+        }
         self.spool_policy.record_delay(delay, now);
-        let unanswered = self.unanswered_keys(now);
         let is_draining = self.controls.phase == Phase::Draining;
         let describe = |entry: &Entry| UnspooledMessage {
             when_slow: self.sources.when_slow(entry),
@@ -62,39 +88,6 @@ impl RouteCore {
             entry.may_get_row() && self.spool_policy.needs_row(describe(entry), now)
         };
         self.request_rows_in_order(&self.entries.select(needs_row));
-    }
-
-    fn measure_delay(&mut self, now: Instant) -> Delay {
-        let mut delay = Delay::default();
-        for entry in self.entries.one_way() {
-            // Such a message is spooled by itself, and says nothing about the other keys.
-            let is_isolated = self.keys.blocks_others(entry);
-            let is_waiting = matches!(entry.state, State::Queued | State::InFlight { .. });
-            if is_waiting && !is_isolated && self.sources.when_slow(entry).follows_plan() {
-                delay.undelivered += 1;
-                delay.longest_wait = delay.longest_wait.max(now - entry.admitted_at);
-            }
-        }
-        if self.settings.spool.takes_late() {
-            delay.full_windows = self.sources.sample_windows();
-        }
-        delay
-    }
-
-    /// Returns the keys with a message that the destination has left unanswered while it accepted
-    /// later ones, if that holds back the source's acknowledgements.
-    fn unanswered_keys(&self, now: Instant) -> BTreeSet<u64> {
-        if !self.settings.acks_in_order || !self.settings.can_spool || self.window.is_empty() {
-            return BTreeSet::new();
-        }
-        let is_unanswered = |entry: &&Entry| {
-            matches!(entry.state, State::InFlight { .. })
-                && self.evidence.successes().has_later_than(entry.seq)
-                && entry.sent_at.is_some_and(|at| at + SPOOL_AFTER <= now)
-        };
-        let entries = self.entries.iter().map(|(_, entry)| entry);
-        let unanswered = entries.filter(is_unanswered);
-        unanswered.map(|entry| entry.key).collect()
     }
 
     /// Sends a message that is being admitted to the spool.

@@ -30,7 +30,7 @@ impl RouteCore {
             return false;
         }
         self.close(true, now);
-        self.is_store_idle()
+        self.calls.is_flushed()
     }
 
     pub(crate) fn in_memory(&self) -> HashSet<u64> {

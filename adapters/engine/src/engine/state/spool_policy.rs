@@ -38,7 +38,7 @@ pub(super) enum SpoolReason {
 /// spool would take only one window of the source per [`SPOOL_AFTER`].
 ///
 /// Some events write messages without asking: a [spool lock](super::spool_lock), a
-/// [report's interval](super::report), a [stall](super::timers) of fifteen minutes, and a
+/// [report's interval](super::report), a [stall](super::outage) of fifteen minutes, and a
 /// [shutdown](super::shutdown).
 #[derive(Debug)]
 pub(super) struct SpoolPolicy {
