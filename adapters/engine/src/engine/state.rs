@@ -1,23 +1,52 @@
 //! The state machine of one route. It has no tasks, I/O or clock.
 //!
+//! # The life of a message
+//!
 //! ```text
-//!              .--> Spilling --> (spool) --.
-//!              |                           v
-//! backlog --> admit --------------------> Queued <--> InFlight --> finished
-//!              |                           |             |            ^
-//!              '---------------------------'-------------'--> DeadLettering
+//!             .--> Spilling --> (spool) --.
+//!             |                           v
+//! source --> admit --------------------> Queued <--> InFlight --> finished
+//!             |                           |             |            ^
+//!             '---------------------------'-------------'--> DeadLettering
 //! ```
 //!
-//! Every admitted message gets a sequence number, which orders its key and its sender. Messages wait in
-//! one queue until their ordering key needs special treatment, for example after a failure. The key
-//! then gets its own queue (see [`keys`]), so that it does not hold up other keys. Senders
-//! take [`turns`], and share the [buffer](BufferShares).
+//! 1. [`admission`] decides whether it waits at its source, enters memory or goes to disk, and
+//!    [`admit`] gives it a sequence number. [`report`] may filter or delay it.
+//! 2. [`spill`] and [`rows`] write it to the spool if necessary, and [`read`] brings it back.
+//! 3. [`dispatch`] hands it to the sink, and [`complete`] handles the outcome.
+//! 4. After a failure, [`retry`] makes its key wait, or [`reject`] dead-letters it. [`isolate`] takes
+//!    the messages of waiting keys out of memory, and [`timers`] expires them.
 //!
-//! An *entry* is a message in memory, and a *row* is its copy in the on-disk spool.
+//! # The parts
 //!
-//! To follow a message, read [`admit`], [`dispatch`] and [`complete`], and for a failure [`retry`]
-//! and [`reject`]. [`key_state`] has the reasons why a message waits, and [`spool_policy`] those why it
-//! moves to disk. [`spool`] keeps the order there, and [`read`] brings it back.
+//! The methods of [`RouteCore`] move messages between these parts. No part can see the core.
+//!
+//! | Part | Owns or decides |
+//! | --- | --- |
+//! | [`Sources`] | the messages that are not admitted yet, and the acknowledgements |
+//! | [`Entries`] | the messages in memory |
+//! | [`Turns`], [`Keys`] | the main queue, and a queue and a [state](key_state) for each key that waits |
+//! | [`BufferShares`] | who may use how much of the buffer |
+//! | [`SpoolPolicy`] | when a message goes to disk |
+//! | [`Spool`], [`Backlog`], [`StoreCalls`] | the order and the totals on disk, and the calls to the store |
+//! | [`SendWindow`], [`SendLists`] | how many messages are in flight, and their order |
+//! | [`Evidence`] | whether a message, its key or the destination is at fault |
+//! | [`HeadOfLine`](head_of_line::HeadOfLine) | whether a waiting key holds up the others |
+//! | [`Controls`], [`Outage`] | pauses and the shutdown, and when sources stop consuming |
+//! | [`Activity`] | recent events, from which a [snapshot](status::Snapshot) derives the status |
+//!
+//! # Terms
+//!
+//! - An *entry* is a message in memory, and a *row* is its copy in the spool.
+//! - A *key* is an ordering key, usually the topic. A *sender* is a site (a gateway that has linked
+//!   to this one), a client or a broker. The messages of each keep their order.
+//! - *The backlog* is the messages that are only on disk. *A source's backlog* is the messages that it
+//!   has offered, and that the route has not admitted.
+//! - A new message *passes* the backlog if it is sent first, because no row has its key or its sender.
+//! - A *skipped* row stays on disk while its key waits, and the spool's reader continues behind it.
+//! - A *tick* is a run of the periodic checks in [`timers`]. A *timer's tick* is a message from a
+//!   route's timer source; see [`ticks`].
+//! - An *epoch* is the number of a configuration, and a *serial number* that of one delivery attempt.
 
 mod activity;
 mod admission;
@@ -163,7 +192,6 @@ pub(crate) struct RouteCore {
     send_lists: SendLists,
 
     evidence: Evidence,
-
     dead_letters: PendingDeadLetters,
     spool_policy: SpoolPolicy,
     spool: Spool,
@@ -470,6 +498,8 @@ impl RouteCore {
         self.release_reports(None, now);
         self.reports = Reports::default();
         self.planned_ordering = settings.ordering;
+        // Messages from former writers of the path may still need the stricter ordering. `settle`
+        // lowers it once the route is empty.
         if settings.inherits_ordering && self.settings.inherits_ordering {
             settings.ordering = settings.ordering.max(self.settings.ordering);
         }
@@ -491,6 +521,7 @@ impl RouteCore {
         if old.dedup != new.dedup {
             self.dedup = new.dedup.clone().map(DedupCache::new);
         }
+        // The message that halted the route now has somewhere to go.
         if new.dead_letter != super::DeadLetterTarget::Stop {
             self.resume(now);
         }
@@ -566,6 +597,7 @@ impl RouteCore {
 
     /// See [`Engine::undelivered`](super::Engine::undelivered).
     pub(crate) fn undelivered(&self) -> u64 {
+        // Its source still has such a message, or its guarantee allows a loss once it is sent.
         let may_be_interrupted = |entry: &Entry| {
             matches!(entry.state, State::InFlight { .. })
                 && entry.row == Row::None
@@ -588,6 +620,7 @@ impl RouteCore {
 
     /// Admits the messages that fit and arms the timers. Call this after every other change.
     pub(crate) fn settle(&mut self, now: Instant) {
+        // A route that is about to end cannot wait for the intervals of `report`.
         if self.controls.phase == Phase::Draining || self.controls.is_retiring {
             self.release_reports(None, now);
         }
@@ -602,7 +635,7 @@ impl RouteCore {
             self.store_rest(now);
         }
         if !self.spool.is_drained() {
-            self.promote_unwritten(now);
+            self.queue_unwritten(now);
         }
         if self.next_tick.is_some() {
             return;
@@ -646,7 +679,7 @@ impl RouteCore {
     pub(crate) fn unfinished(&self) -> usize {
         let shutdown = self.controls.shutdown;
         let is_paused = self.controls.pause == Pause::Everything;
-        let is_at_rest = |entry: &Entry| match entry.row {
+        let can_be_left = |entry: &Entry| match entry.row {
             Row::Written => entry.state == State::Queued,
             // No sender waits for such a write, and a steady input would always have one.
             Row::Pending => {
@@ -663,7 +696,7 @@ impl RouteCore {
                 is_stuck && (is_given_up || (is_stored_later && entry.source.is_none()))
             }
         };
-        let entries = self.entries.one_way().filter(|entry| !is_at_rest(entry));
+        let entries = self.entries.one_way().filter(|entry| !can_be_left(entry));
         entries.count() + self.open_requests.messages
     }
 
@@ -724,6 +757,7 @@ impl RouteCore {
         seq: u64,
         now: Instant,
     ) -> usize {
+        // The time in which the route had nothing to deliver is not a stall.
         if self.is_empty() {
             self.activity.record_movement(now);
         }

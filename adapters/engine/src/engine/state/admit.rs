@@ -138,6 +138,7 @@ impl RouteCore {
         for index in self.entries.select(is_recalled) {
             let entry = &self.entries[index];
             match entry.state {
+                // The source gets its copy back, and the route keeps retrying its own.
                 State::Queued | State::DeadLettering if kept.contains(&index) => {
                     self.acknowledge(index, AckAction::Requeue, Outcome::Unavailable, now);
                 }
@@ -151,6 +152,8 @@ impl RouteCore {
                     if self.settings.is_tick(&entry.envelope) {
                         self.overdue_ticks.insert(&entry.envelope);
                     }
+                    // The sink still has the message, so it returns only if this attempt fails. One
+                    // with a row stays, because the spool takes it over from the source.
                     self.entries[index].recalled = entry.row == Row::None;
                 }
                 State::Spilling | State::Held | State::DeadLettering => {}
@@ -166,6 +169,7 @@ impl RouteCore {
 
     /// Admits messages until one has to wait. Sources are served round-robin, one message each.
     pub(super) fn admit_backlogs(&mut self, now: Instant) {
+        // Once every source has been skipped in a row, none has a message that fits.
         let mut skipped = 0;
         while skipped < self.sources.blocked_count() {
             let admission = match self.next_admission(now) {
@@ -288,6 +292,7 @@ impl RouteCore {
             (Admission::Finish(outcome), _) => self.finish(index, outcome, now),
             (_, Some(verdict)) => {
                 let (outcome, reason) = *verdict;
+                // A full queue is not the fault of the message, so that makes no dead letter.
                 if let OutcomeClass::Rejected(cause) = classify(&outcome)
                     && cause != DropCause::QueueFull
                 {

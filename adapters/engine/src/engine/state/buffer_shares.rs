@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn backlog_and_passing_messages_leave_each_other_room() {
+    fn backlog_and_messages_that_pass_it_leave_each_other_room() {
         let mut buffer = Buffer::new(10);
         let rows = |is_sink_idle| {
             buffer

@@ -134,6 +134,7 @@ impl RouteCore {
 
     /// Stops counting a delivery toward the limits of the route and of its key.
     pub(crate) fn exempt_from_limits(&mut self, id: DeliveryId, now: Instant) {
+        // Where a key has only one message in flight, an exemption would let the next overtake it.
         if !self.is_pending(id)
             || self.sink.allows_one_per_key(&self.settings)
             || self.entries[id.index].is_exempt_from_limits
@@ -279,6 +280,7 @@ impl RouteCore {
                 let reason = reason();
                 self.keys.end_backoff(key);
                 self.reject(index, outcome, cause, reason.clone(), now);
+                // One rejected part of a split tick does not make the route failing.
                 if self.settings.tick_period.is_some()
                     && self.activity.rates.failing_at(now).is_some()
                 {
@@ -438,10 +440,12 @@ impl RouteCore {
         // The entry of a request is only one attempt. `finish_request` counts the request.
         if !entry.is_request() {
             let is_returned = action == AckAction::Requeue && entry.redelivers();
+            // No source sends such a message again, so it must count as a loss.
             let is_lost = matches!(outcome, Outcome::Unavailable) && !self.settings.pass_through;
             if is_lost && !is_returned {
                 outcome = Outcome::Dropped(DropCause::Shutdown);
             }
+            // A timer does not repeat a tick. The next one replaces it.
             let has_failed = is_returned || matches!(outcome, Outcome::Indeterminate);
             let counted = if has_failed && self.settings.is_tick(&entry.envelope) {
                 &Outcome::Expired

@@ -269,6 +269,8 @@ impl RouteCore {
             entry.deadline()
         };
         let id = DeliveryId { serial, index };
+        // The request expires at a broker when the route stops waiting, so that a slow responder
+        // does not run calls that have been given up.
         if let Some(timeout) = self.settings.reply_timeout {
             let reply_by = self.replies.start(id, timeout, now);
             deadline = Some(deadline.map_or(reply_by, |at| at.min(reply_by)));

@@ -127,6 +127,7 @@ impl HeadOfLine {
             .first_seq()
             .is_some_and(|seq| self.successes.has_later_than(seq));
         match (wait.cause, self.has_consumers) {
+            // A lost connection concerns all keys alike.
             (ConnectionLost, _) => None,
             // A spooled message cannot be rejected to its source, so let the probes decide first.
             (Uncertain, _) if self.rejects_to_source => {
@@ -136,10 +137,12 @@ impl HeadOfLine {
                     Some(PROBE_AFTER + LOOK_AHEAD_AFTER)
                 }
             }
+            // Others succeed, but their acknowledgements wait behind this message.
             (Uncertain, _) if is_singled_out && self.acks_in_order => Some(Duration::ZERO),
             (Uncertain, _) => Some(SPOOL_AFTER),
             (Unavailable | QueueFull | NoSubscriber, Some(any)) => any.then_some(SPOOL_KEY_AFTER),
             (Unavailable, None) if is_singled_out => Some(SPOOL_KEY_AFTER),
+            // All keys wait for the same queue or topic.
             (Unavailable, None) if self.fixed_destination => None,
             (Unavailable, None) if is_overtaken => Some(SPOOL_KEY_AFTER),
             // If the key has used up the source's window, no message arrives that could show that

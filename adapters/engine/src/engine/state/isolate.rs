@@ -52,27 +52,32 @@ impl RouteCore {
                 continue;
             };
             waiting.bytes += self.entries[first].size;
+            // After a short wait, the messages would only have to be read again.
             if !wait.has_lasted(SPOOL_AFTER, now) {
                 continue;
             }
             let can_unload = |index: &usize| {
                 let entry = &self.entries[*index];
+                // A row does not record that its message has overtaken another, and a probe is
+                // about to be sent.
                 entry.row == Row::Written && !entry.has_overtaken && wait.probe != Some(entry.seq)
             };
             unloaded.extend(key.queue.indices().skip(1).filter(can_unload));
             // The evidence against a message needs it in memory.
-            let is_at_rest = now < wait.until
+            let is_idle = now < wait.until
                 && key.in_flight == 0
                 && wait.probe.is_none()
                 && key.overtaken.is_none();
             let is_in_the_way = wait.unloaded.is_some() || head_of_line.may_block_others(key, now);
-            if is_at_rest && is_in_the_way && can_unload(&first) {
+            if is_idle && is_in_the_way && can_unload(&first) {
                 firsts.push(first);
             }
         }
         if !self.shares.exceeds_waiting_share(waiting) {
             firsts.clear();
         }
+        // Newest first, so that the next messages to send stay in memory if the spool cannot skip
+        // them all.
         for index in unloaded.into_iter().rev().chain(firsts) {
             let entry = &self.entries[index];
             let Some(key) = self.keys.table.get_mut(&entry.key) else {
@@ -129,6 +134,7 @@ impl RouteCore {
                 }
                 WaitCause::QueueFull | WaitCause::NoSubscriber | WaitCause::ConnectionLost => false,
             };
+            // In an outage, no other key would gain from the room.
             if is_failing && head_of_line.is_singled_out(wait) {
                 let may_drop =
                     |index: &usize| self.entries[*index].guarantee == Guarantee::BestEffort;
@@ -146,6 +152,8 @@ impl RouteCore {
     /// moved to the spool.
     pub(super) fn evict_unroutable(&mut self, now: Instant) {
         let stops = self.settings.dead_letter == DeadLetterTarget::Stop;
+        // A rejection would halt a route that stops. Pending dead letters still hold their memory,
+        // so the route would evict more than it has to.
         if stops || !self.dead_letters.is_empty() {
             return;
         }
@@ -168,6 +176,7 @@ impl RouteCore {
                 && key.queue.indices().any(is_in_the_way)
                 && head_of_line.may_block_others(key, now)
             {
+                // The oldest go first, and behind a skipped row, that is not an entry.
                 let first_skipped = key.first_skipped().unwrap_or(u64::MAX);
                 let entries = key
                     .queue

@@ -376,6 +376,7 @@ impl RouteCore {
             first.map(|index| self.entries[index].rank())
         };
         let deadline = key.state.deadline();
+        // Failing keys have a queue of their own, which takes turns with the other messages.
         let (in_order, due_retry) = if key.is_failing() {
             (None, deadline.zip(sendable))
         } else {
@@ -397,6 +398,7 @@ impl RouteCore {
 
     /// Puts an entry into the queue that it belongs in.
     pub(super) fn enqueue(&mut self, index: usize, now: Instant) {
+        // A message that is queued again keeps its turn, and so its place.
         if self.entries[index].turn == 0 {
             self.entries[index].turn = self.ready.assign(&self.entries[index], &self.entries);
         }

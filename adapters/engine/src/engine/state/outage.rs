@@ -118,6 +118,7 @@ impl RouteCore {
         if self.outage.suspension == Some(Suspension::Disconnected) {
             self.outage.set(None, &mut self.sources);
         }
+        // The backoffs and recoveries belong to the previous connection.
         for key in self.keys.table.values_mut() {
             key.state.skip_recovery();
         }

@@ -80,7 +80,7 @@ pub(super) struct Page {
     selection: Selection,
     rows: Vec<SpoolRow>,
     /// The rows of at-most-once messages that are removed before they are loaded, sorted.
-    pub(super) expendable: Vec<u64>,
+    pub(super) to_remove: Vec<u64>,
 }
 
 impl NextRead {
@@ -135,6 +135,7 @@ impl Page {
         match &mut selection {
             Selection::Unread(range) => {
                 range.end = last.map_or(range.end, |last| last + 1);
+                // These messages are in memory, skipped or finished already.
                 rows.retain(|row| !spool.has_passed(row.seq));
             }
             Selection::Skipped(seqs) => {
@@ -143,6 +144,8 @@ impl Page {
         }
         let is_unread = matches!(selection, Selection::Unread(_));
         let is_removed = |envelope: &Envelope| {
+            // A row is removed before its message is sent, so that a crash cannot send it twice.
+            // The row of a waiting key is still the only copy.
             let is_read_later = is_unread
                 && settings.spool.takes_late()
                 && keys.is_skipped(key_of(envelope, settings));
@@ -152,7 +155,7 @@ impl Page {
             .iter()
             .filter(|row| row.envelope.as_ref().is_some_and(is_removed));
         Self {
-            expendable: removed.map(|row| row.seq).collect(),
+            to_remove: removed.map(|row| row.seq).collect(),
             selection,
             rows,
         }
@@ -210,7 +213,7 @@ impl RouteCore {
                     };
                     self.adopt_ordering(&envelope);
                     let key = key_of(&envelope, &self.settings);
-                    let is_removed = page.expendable.binary_search(&seq).is_ok();
+                    let is_removed = page.to_remove.binary_search(&seq).is_ok();
                     let is_kept = self.settings.guarantee(&envelope).is_kept();
                     let stays_on_disk = !is_removed && (!is_kept || self.keys.is_skipped(key));
                     let message = PendingMessage::new(None, envelope);
@@ -231,7 +234,7 @@ impl RouteCore {
                     {
                         Some(envelope) => {
                             let message = PendingMessage::new(None, envelope);
-                            let is_removed = page.expendable.binary_search(&seq).is_ok();
+                            let is_removed = page.to_remove.binary_search(&seq).is_ok();
                             self.load_row(message, seq, key, is_removed, now);
                         }
                         None => lost += 1,

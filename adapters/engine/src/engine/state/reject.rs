@@ -65,6 +65,7 @@ impl RouteCore {
             DeadLetterTarget::Source if entry.recalled => {
                 self.finish(index, Outcome::Unavailable, now);
             }
+            // A spooled message has been acknowledged, so its source cannot take it back.
             DeadLetterTarget::Source | DeadLetterTarget::Store if self.has_store => {
                 let halts = self.settings.dead_letter == DeadLetterTarget::Stop;
                 self.dead_letters
@@ -129,6 +130,7 @@ impl RouteCore {
                 return;
             }
         };
+        // The dead letter has replaced the row, which may have made room in a full spool.
         if entry.row == Row::Written {
             self.calls.room_was_made();
         }

@@ -220,6 +220,7 @@ impl RouteCore {
     /// Requeues a message in front of the later ones of its key. The caller refreshes the key.
     pub(super) fn retry(&mut self, index: usize, wait: Option<(WaitCause, Reason)>, now: Instant) {
         let entry = &mut self.entries[index];
+        // The source redelivers the message, so a retry would only be a duplicate.
         if entry.recalled {
             return self.finish(index, Outcome::Unavailable, now);
         }
@@ -261,6 +262,7 @@ impl RouteCore {
         let key_id = entry.key;
         // A route that carries only ticks writes no rows, so a row is from an earlier configuration.
         let is_tick = self.settings.is_tick(&entry.envelope) && entry.row == Row::None;
+        // A full destination may refuse one message and accept the next, which would reorder them.
         let may_be_full = matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull)
             && self.is_connected()
             && !self.settings.refuses_in_order;
@@ -274,6 +276,7 @@ impl RouteCore {
         };
         let mut until = now + delay;
         if cause == WaitCause::Uncertain {
+            // A destination that fails for every key must not get all their retries at once.
             until = until.max(self.evidence.schedule_retry(now));
         }
         let wait = Wait {

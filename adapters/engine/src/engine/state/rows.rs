@@ -130,6 +130,8 @@ impl RouteCore {
             && !plan.spills
             && !self.keys.table.get(&entry.key).is_some_and(Key::is_delayed)
         {
+            // The default spool only relieves the source. It must not make a message wait for a
+            // subscriber that would have been filtered without it.
             entry.has_incidental_row = true;
             // After a restart, a message that a subscriber may have received waits for one.
             if entry.sent_at.is_none() && entry.envelope.source_kind == SourceKind::AsPlanned {
@@ -186,6 +188,7 @@ impl RouteCore {
             self.calls.reading = Reading::Idle;
         }
         let may_retry = self.calls.retry_at.is_none();
+        // A store that only refused a write is full. Reads and removals go on, and make room.
         let may_use = may_retry || !self.calls.io_failed;
         if may_use && self.calls.can_remove(&self.entries) {
             let rows = std::mem::take(&mut self.calls.finished);
@@ -248,6 +251,7 @@ impl RouteCore {
                     self.calls.finished.extend(rows);
                     return self.calls.fail(now);
                 }
+                // A running read may still return these rows, and must then ignore them.
                 if !matches!(self.calls.reading, Reading::Busy(_)) {
                     self.spool.forget_rows(&rows);
                 }
@@ -291,7 +295,7 @@ impl RouteCore {
             return;
         };
         let entry = &self.entries[index];
-        let is_in_line = match position {
+        let is_behind_rows = match position {
             Position::Next => false,
             // `report` has to see the messages in order.
             Position::MayPass => self.settings.report.is_some(),
@@ -301,7 +305,7 @@ impl RouteCore {
         // The reader removes the row of an at-most-once message before that is sent.
         let is_kept = entry.guarantee.is_kept();
         let may_skip = is_kept || self.settings.spool.takes_late();
-        if !is_in_line && is_skipped && may_skip && self.spool.can_skip(entry.key) {
+        if !is_behind_rows && is_skipped && may_skip && self.spool.can_skip(entry.key) {
             self.spool.take_arrival();
             return self.unload_and_skip(index, now);
         }
@@ -314,7 +318,7 @@ impl RouteCore {
         } else {
             self.shares.can_pass(entry.sender, entry.size, usage)
         };
-        if is_in_line || is_skipped || !is_kept || !has_room || !self.is_delivering() {
+        if is_behind_rows || is_skipped || !is_kept || !has_room || !self.is_delivering() {
             self.spool.leave_arrival();
             return self.unload(index);
         }
@@ -328,7 +332,7 @@ impl RouteCore {
 
     /// While the store rejects writes, sends the messages from memory in order. The route then
     /// behaves like one that blocks.
-    pub(super) fn promote_unwritten(&mut self, now: Instant) {
+    pub(super) fn queue_unwritten(&mut self, now: Instant) {
         while self.calls.append_failed
             && self.calls.appending.is_none()
             && self.settings.spool.when != Spooling::Always
@@ -337,6 +341,7 @@ impl RouteCore {
             && self.shares.has_capacity(arrival.size, self.usage())
         {
             self.spool.take_arrival();
+            // A row that is written later could send an at-most-once message a second time.
             if !self.entries[arrival.index].guarantee.is_kept() {
                 self.calls.unwritten.remove(&(arrival.seq, arrival.index));
             }
@@ -372,6 +377,7 @@ impl RouteCore {
 
     fn rows_read(&mut self, result: Result<Vec<SpoolRow>, StoreUnavailable>, now: Instant) {
         let Reading::Busy(selection) = std::mem::take(&mut self.calls.reading) else {
+            // The spool has restarted during the read, so its result is stale.
             self.calls.reading = Reading::Rewound;
             return;
         };
@@ -380,10 +386,10 @@ impl RouteCore {
             return self.calls.fail(now);
         };
         let page = Page::new(selection, rows, &self.keys, &self.spool, &self.settings);
-        if page.expendable.is_empty() {
+        if page.to_remove.is_empty() {
             return self.load(page, now);
         }
-        self.calls.finished.extend(&page.expendable);
+        self.calls.finished.extend(&page.to_remove);
         self.calls.reading = Reading::Removing {
             page,
             has_started: false,

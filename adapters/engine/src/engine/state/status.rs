@@ -161,6 +161,7 @@ impl Snapshot<'_> {
         let newest = self.waits.map(|waits| waits.newest);
         if let Some((failed_at, reason)) = self.activity.rates.failing_at(now) {
             let newer = newest.filter(|wait| wait.failed_at > *failed_at);
+            // A newer wait describes the route better, once the failures are no longer recent.
             if newer.is_none() || now < *failed_at + RECENT {
                 let reason = newer.map_or(reason, |wait| &wait.reason);
                 problems.push(Status::new(Failing, reason.clone(), None));

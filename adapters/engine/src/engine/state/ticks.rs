@@ -1,4 +1,4 @@
-//! The rules that only the ticks of a timer have.
+//! The rules that apply only to the messages of a timer source, its *ticks*.
 
 use std::time::Duration;
 

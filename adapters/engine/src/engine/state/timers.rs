@@ -83,6 +83,7 @@ impl RouteCore {
     }
 
     fn tick(&mut self, now: Instant) {
+        // The previous sink may never report its outcomes, and the new one waits for them.
         if self.window.is_handover_overdue(now) {
             self.abandon_deliveries(self.epoch - 1, now);
         }
@@ -117,6 +118,7 @@ impl RouteCore {
         }
         let from = std::mem::replace(&mut self.clock.updated_at, now);
         if self.settings.timeout.is_some() && self.is_connected() && !self.controls.halted {
+            // A sink that has been silent for longer is stalled, and waiting for it is not failing.
             let until = now.min(self.clock.active_at + SINK_IDLE);
             self.clock.elapsed += until.saturating_duration_since(from);
         }
@@ -135,10 +137,10 @@ impl RouteCore {
         self.dequeue(index, now);
         let envelope = &self.entries[index].envelope;
         // The gateway has chosen this deadline, because the sender accepts a loss.
-        let is_forgotten = !matches!(self.settings.lifetime, Lifetime::Timeout(_))
+        let is_default_expiry = !matches!(self.settings.lifetime, Lifetime::Timeout(_))
             && self.entries[index].guarantee == Guarantee::BestEffort
             && self.entries[index].deadline().is_some_and(|at| at <= now);
-        if envelope.is_expired(now) || is_forgotten || self.settings.is_tick(envelope) {
+        if envelope.is_expired(now) || is_default_expiry || self.settings.is_tick(envelope) {
             self.finish(index, Outcome::Expired, now);
         } else {
             let reason = if self.entries[index].was_unconfirmed {

@@ -64,6 +64,7 @@ impl Turns {
             {
                 marks
             }
+            // The marks of finished messages pile up, so they are rebuilt from the entries.
             Senders::One(..) | Senders::Several(_) => {
                 self.senders = Senders::Several(marks_of(entries));
                 return self.assign(entry, entries);
@@ -132,11 +133,11 @@ impl Turns {
     }
 }
 
-/// Returns the [stand-in](Sender::at_most_once) that an at-most-once message follows too, so that
+/// Returns the [second identity](Sender::at_most_once) that an at-most-once message follows too, so that
 /// such messages keep their order when a backlog begins or ends.
 fn second_sender(entry: &Entry) -> Option<u64> {
-    let stand_in = entry.sender.at_most_once();
-    (entry.guarantee == Guarantee::BestEffort && stand_in != entry.sender).then_some(stand_in.id())
+    let second = entry.sender.at_most_once();
+    (entry.guarantee == Guarantee::BestEffort && second != entry.sender).then_some(second.id())
 }
 
 /// Returns the last turn of the keys and senders that have messages in memory.
