@@ -14,8 +14,8 @@
 //!    [`admit`] gives it a sequence number. [`report`] may filter or delay it.
 //! 2. [`spill`] and [`rows`] write it to the spool if necessary, and [`read`] brings it back.
 //! 3. [`dispatch`] hands it to the sink, and [`complete`] handles the outcome.
-//! 4. After a failure, [`retry`] makes its key wait, or [`reject`] dead-letters it. [`isolate`] takes
-//!    the messages of waiting keys out of memory, and [`timers`] expires them.
+//! 4. After a failure, [`retry`] makes its key wait, or [`reject`] dead-letters it. [`isolate`]
+//!    takes the messages of waiting keys out of memory, and [`timers`] expires them.
 //!
 //! # The parts
 //!
@@ -25,10 +25,10 @@
 //! | --- | --- |
 //! | [`Sources`] | the messages that are not admitted yet, and the acknowledgements |
 //! | [`Entries`] | the messages in memory |
-//! | [`Turns`], [`Keys`] | the main queue, and a queue and a [state](key_state) for each key that waits |
+//! | [`Turns`], [`Keys`] | the main queue, and those of the keys that [wait](key_state) |
 //! | [`BufferShares`] | who may use how much of the buffer |
 //! | [`SpoolPolicy`] | when a message goes to disk |
-//! | [`Spool`], [`Backlog`], [`StoreCalls`] | the order and the totals on disk, and the calls to the store |
+//! | [`Spool`], [`Backlog`], [`StoreCalls`] | the order and totals on disk, and the store's calls |
 //! | [`SendWindow`], [`SendLists`] | how many messages are in flight, and their order |
 //! | [`Evidence`] | whether a message, its key or the destination is at fault |
 //! | [`HeadOfLine`](head_of_line::HeadOfLine) | whether a waiting key holds up the others |
@@ -39,14 +39,16 @@
 //!
 //! - An *entry* is a message in memory, and a *row* is its copy in the spool.
 //! - A *key* is an ordering key, usually the topic. A *sender* is a site (a gateway that has linked
-//!   to this one), a client or a broker. The messages of each keep their order.
-//! - *The backlog* is the messages that are only on disk. *A source's backlog* is the messages that it
-//!   has offered, and that the route has not admitted.
-//! - A new message *passes* the backlog if it is sent first, because no row has its key or its sender.
+//!   to this one), a client or a broker. The messages of each are sent in order.
+//! - *The backlog* is the messages that are only on disk. *A source's backlog* is the messages that
+//!   it has offered, and that the route has not admitted.
+//! - A new message *passes* the backlog if it is sent first, because no row has its key or its
+//!   sender.
 //! - A *skipped* row stays on disk while its key waits, and the spool's reader continues behind it.
 //! - A *tick* is a run of the periodic checks in [`timers`]. A *timer's tick* is a message from a
 //!   route's timer source; see [`ticks`].
-//! - An *epoch* is the number of a configuration, and a *serial number* that of one delivery attempt.
+//! - An *epoch* is the number of a configuration, and a *serial number* that of one delivery
+//!   attempt.
 
 mod activity;
 mod admission;
@@ -136,7 +138,8 @@ pub(crate) type SourceId = usize;
 const ENTRY_OVERHEAD: usize = 512;
 /// The skipped rows that the spool remembers for each key that may wait.
 const SKIPPED_ROWS_PER_KEY: usize = 10;
-/// The spool's table of keys and senders takes a sixteenth of the buffer's size, within these slots.
+/// The spool's table of keys and senders takes a sixteenth of the buffer's size, within these
+/// slots.
 const BYTES_PER_MARK: usize = 128;
 const MIN_MARKS: usize = 1 << 10;
 const MAX_MARKS: usize = 1 << 17;
@@ -234,8 +237,9 @@ impl SinkState {
             || settings.ordering != Ordering::None && (!self.preserves_order || stops)
     }
 
-    /// Returns whether the sink's messages go to one receiver, in order. The consumers of a listener
-    /// do not count: like a broker, the gateway never repeats what one of them has acknowledged.
+    /// Returns whether the sink's messages go to one receiver, in order. The consumers of a
+    /// listener do not count: like a broker, the gateway never repeats what one of them has
+    /// acknowledged.
     const fn has_ordered_destination(&self, settings: &RouteSettings) -> bool {
         self.preserves_order && self.has_consumers.is_none() && !settings.pass_through
     }
@@ -624,7 +628,8 @@ impl RouteCore {
         if self.controls.phase == Phase::Draining || self.controls.is_retiring {
             self.release_reports(None, now);
         }
-        // Keys change with the ordering, so with messages left, a new one could pass one of its topic.
+        // Keys change with the ordering, so with messages left, a new one could pass one of its
+        // topic.
         if self.is_empty() {
             self.settings.ordering = self.planned_ordering;
         }

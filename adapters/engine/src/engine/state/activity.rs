@@ -16,8 +16,8 @@ use crate::metrics::{LatencyRecorder, RouteState};
 pub(super) const RECENT: Duration = Duration::from_secs(10);
 /// A failure is logged only after this long without one.
 const QUIET_BEFORE_LOG: Duration = Duration::from_secs(60);
-/// The longest time between two signs of an upload. The kernel takes up to 64 KiB at once, for which
-/// the slowest supported line needs 16 s.
+/// The longest time between two signs of an upload. The kernel takes up to 64 KiB at once, for
+/// which the slowest supported line needs 16 s.
 const UPLOAD_STEP: Duration = Duration::from_secs(20);
 
 /// How long a destination may be disconnected before its route counts as [`Progress::Down`].
@@ -52,8 +52,9 @@ pub(crate) struct Activity {
     /// When a message that was sent last left the route, or the empty route last got one.
     last_movement: Option<Instant>,
     lag: Option<Lag>,
-    /// The configuration and the status of a timer whose last tick has failed. A tick takes the wait
-    /// of its key with it when it expires, so the route would look healthy until the next failure.
+    /// The configuration and the status of a timer whose last tick has failed. A tick takes the
+    /// wait of its key with it when it expires, so the route would look healthy until the next
+    /// failure.
     failed_ticks: Option<(u64, Status)>,
     pub(crate) latency: LatencyRecorder,
     pub(crate) attempt_time: LatencyRecorder,

@@ -201,14 +201,15 @@ impl AdmissionCheck<'_> {
     fn queue_or_overflow(&self, may_overflow: bool) -> Admission {
         let is_replay = self.options.replay;
         let overflow = self.settings.overflow;
-        // The route still has room for the senders of other sources.
+        // The messages of other sources may still fit.
         if self.exceeds_share && (is_replay || overflow == Overflow::Block) {
             return Admission::NextSource;
         }
         if self.can_queue() {
             return Admission::Queue;
         }
-        // `overflow` applies neither to a route that is only stopped, nor to a replay, which can wait.
+        // `overflow` applies neither to a route that is only stopped, nor to a replay, which can
+        // wait.
         if self.is_held_back() || is_replay || !may_overflow {
             return Admission::Wait;
         }
@@ -217,7 +218,8 @@ impl AdmissionCheck<'_> {
             // An at-most-once message does not wait for the spool.
             _ if self.has_room() => Admission::Queue,
             Overflow::Reject => REFUSE,
-            // The policy may come from another writer of the path, which must not cost this message.
+            // The policy may come from another writer of the path, which must not cost this
+            // message.
             _ if self.settings.is_protected(&self.message.envelope) => Admission::Wait,
             Overflow::DropOldest => Admission::Displace(self.size()),
             Overflow::DropNewest => DROP,
@@ -237,7 +239,7 @@ impl AdmissionCheck<'_> {
         if (is_in_the_way || has_rows) && self.shares.can_pass(sender, self.size(), self.usage) {
             return Admission::PassBacklog;
         }
-        // A buffer that a burst has filled soon has room again, so that costs no message.
+        // After a burst, the buffer soon drains, so a short wait is better than a drop.
         let may_get_room = is_running
             && !self.policy.is_behind(self.now)
             && self.now < envelope.received_at + SPOOL_AFTER;

@@ -60,8 +60,8 @@ impl RouteCore {
         }
         self.advance_clock(now);
         self.activity.record_input(now);
-        // Backpressure does not stop a QoS 0 publisher. The messages in front of its own are spooled
-        // too, to keep their order.
+        // Backpressure does not stop a QoS 0 publisher. The messages in front of its own are
+        // spooled too, to keep their order.
         let must_spool = self.is_stopped()
             && !self.settings.source_is_queue
             && batch.iter().any(|message| message.envelope.is_adopted());
@@ -276,7 +276,8 @@ impl RouteCore {
         self.track_value(&mut message, now);
         let verdict = message.verdict.take();
         let passes = matches!(admission, Admission::PassBacklog);
-        // Such a message does not wait for the reliable ones of its sender that are in memory either.
+        // Such a message does not wait for the reliable ones of its sender that are in memory
+        // either.
         let may_pass = self
             .settings
             .spool

@@ -131,7 +131,7 @@ impl BufferShares {
         self.max.messages.min(limit)
     }
 
-    /// Returns whether a message of `size` bytes fits, whoever has sent it.
+    /// Returns whether a message of `size` bytes fits, regardless of its sender.
     pub(super) fn has_capacity(&self, size: usize, usage: Usage) -> bool {
         // An empty route admits a message of any size, which would otherwise wait forever.
         let fits = self.is_empty(usage) || usage.bytes + size <= self.max.bytes;

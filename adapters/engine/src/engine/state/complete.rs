@@ -108,15 +108,12 @@ pub(crate) const fn action(outcome: &Outcome, at_most_once: bool) -> AckAction {
 
 impl RouteCore {
     pub(crate) fn is_pending(&self, id: DeliveryId) -> bool {
-        self.entries.get(id.index).is_some_and(|entry| {
-            matches!(entry.state, State::InFlight { serial, .. } if serial == id.serial)
-                && entry.accepted.is_none()
-        })
+        self.entries.pending(id).is_some()
     }
 
     /// Records the first reply to a [pending](Self::is_pending) delivery, and returns its message.
     pub(crate) fn mark_answered(&mut self, id: DeliveryId, now: Instant) -> Option<Arc<Envelope>> {
-        if !self.is_pending(id) || self.entries[id.index].is_answered {
+        if !self.entries.awaits_sink(id) {
             return None;
         }
         self.replies.end(id, CallResult::Succeeded, now);
@@ -280,7 +277,7 @@ impl RouteCore {
                 let reason = reason();
                 self.keys.end_backoff(key);
                 self.reject(index, outcome, cause, reason.clone(), now);
-                // One rejected part of a split tick does not make the route failing.
+                // Rare rejections, as of one part of a split tick, do not make a route failing.
                 if self.settings.tick_period.is_some()
                     && self.activity.rates.failing_at(now).is_some()
                 {
@@ -339,7 +336,7 @@ impl RouteCore {
     /// Takes back a delivery. The message may have arrived, but this does not count as a connection
     /// loss against it.
     pub(crate) fn interrupt(&mut self, id: DeliveryId, now: Instant) {
-        if !self.is_pending(id) || self.entries[id.index].is_answered {
+        if !self.entries.awaits_sink(id) {
             return;
         }
         let index = id.index;
@@ -440,7 +437,7 @@ impl RouteCore {
         // The entry of a request is only one attempt. `finish_request` counts the request.
         if !entry.is_request() {
             let is_returned = action == AckAction::Requeue && entry.redelivers();
-            // No source sends such a message again, so it must count as a loss.
+            // Unless its source sends it again, a message that the route gives back is lost.
             let is_lost = matches!(outcome, Outcome::Unavailable) && !self.settings.pass_through;
             if is_lost && !is_returned {
                 outcome = Outcome::Dropped(DropCause::Shutdown);

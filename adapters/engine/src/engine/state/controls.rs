@@ -28,7 +28,7 @@ pub(crate) struct Controls {
     spool_locks: usize,
 }
 
-/// What a pause stops.
+/// The extent of a pause.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pause {
     #[default]

@@ -1,4 +1,4 @@
-//! Decides whether a failure is the fault of the message, of its ordering key or of the destination.
+//! Decides whether a failure is the fault of the message, its ordering key or the destination.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,8 +48,8 @@ const CLOSE_AFTER_DENIAL: Duration = Duration::from_millis(500);
 /// | other keys succeed for ten minutes | the key | dead-letters its messages until one succeeds |
 ///
 /// A key's later messages wait behind the failing one, so they produce no evidence by themselves.
-/// After a while, the route therefore sends one of them as a *probe* each time the first has failed.
-/// [`order`](super::order) restores the order if the first is accepted after all.
+/// After a while, the route therefore sends one of them as a *probe* each time the first has
+/// failed. [`order`](super::order) restores the order if the first is accepted after all.
 ///
 /// A lost connection does not name its cause either. A message that was in flight at several losses
 /// is a *suspect*, and is sent alone. If the connection still ends, it is a *poison message*.
@@ -290,8 +290,8 @@ impl Successes {
 }
 
 impl KeyEvidence {
-    /// Returns the probe that follows a failure of the key's first message, `failed`. `newest` is the
-    /// key's last message, and `after` returns the one that follows a sequence number.
+    /// Returns the probe that follows a failure of the key's first message, `failed`. `newest` is
+    /// the key's last message, and `after` returns the one that follows a sequence number.
     pub(super) fn next_probe(
         &mut self,
         failed: u64,

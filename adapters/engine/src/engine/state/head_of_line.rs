@@ -79,8 +79,8 @@ impl HeadOfLine {
         self.successes.has_healthy_since(wait.first_serial)
     }
 
-    /// Marks a key if it may block others, so that its messages are moved to the spool. It keeps the
-    /// mark while its wait lasts and the spool may take them.
+    /// Marks a key if it may block others, so that its messages are moved to the spool. It keeps
+    /// the mark while its wait lasts and the spool may take them.
     pub(super) fn mark(&self, key: &mut Key, now: Instant) {
         let is_blocking = key.blocks_others() || self.may_block_others(key, now);
         let is_marked = is_blocking && self.may_spool(key);

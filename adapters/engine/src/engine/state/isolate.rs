@@ -107,16 +107,13 @@ impl RouteCore {
             .into_iter()
             .chain(unread)
             .max();
-        next.is_some_and(|size| {
-            !self
-                .shares
-                .has_capacity(size.saturating_add(ENTRY_OVERHEAD), self.usage())
-        })
+        let size = next.map(|size| size.saturating_add(ENTRY_OVERHEAD));
+        size.is_some_and(|size| !self.shares.has_capacity(size, self.usage()))
     }
 
     /// Makes room in a full route by dropping the older half of the at-most-once messages that wait
-    /// behind a failing one. They cannot be spooled, and the source would otherwise drop the messages
-    /// of all keys.
+    /// behind a failing one. They cannot be spooled, and the source would otherwise drop the
+    /// messages of all keys.
     pub(super) fn shed_waiting(&mut self, now: Instant) {
         if self.keys.table.is_empty() || !self.is_full() {
             return;
@@ -176,7 +173,7 @@ impl RouteCore {
                 && key.queue.indices().any(is_in_the_way)
                 && head_of_line.may_block_others(key, now)
             {
-                // The oldest go first, and behind a skipped row, that is not an entry.
+                // The oldest go first, so no entry is evicted ahead of a skipped row.
                 let first_skipped = key.first_skipped().unwrap_or(u64::MAX);
                 let entries = key
                     .queue

@@ -10,8 +10,8 @@
 //!        the order is restored                 the period ends
 //! ```
 //!
-//! A key passes through `Recovering` and `Reordering` at once if it has no reason to stay. A failure
-//! there leads to `Settling` too.
+//! A key passes through `Recovering` and `Reordering` at once if it has no reason to stay. A
+//! failure there leads to `Settling` too.
 
 use std::time::Duration;
 
@@ -60,7 +60,8 @@ pub(super) struct Wait {
     /// The message that is sent next, ahead of the first and regardless of the backoff. See
     /// [`evidence`](super::evidence).
     pub(super) probe: Option<u64>,
-    /// Whether the key's messages may be blocking other keys. See [`head_of_line`](super::head_of_line).
+    /// Whether the key's messages may be blocking other keys. See
+    /// [`head_of_line`](super::head_of_line).
     pub(super) blocks_others: bool,
     /// Set if the first message is only on disk between its retries, because many keys wait.
     pub(super) unloaded: Option<Attempts>,

@@ -340,7 +340,8 @@ impl Key {
         }
     }
 
-    /// Returns the skipped row that a waiting key needs. It retries only its first message and a probe.
+    /// Returns the skipped row that a waiting key needs. It retries only its first message and a
+    /// probe.
     fn row_to_retry(&self, now: Instant) -> Option<RetryRow> {
         let wait = self.wait()?;
         let first_skipped = self.first_skipped?;

@@ -4,7 +4,8 @@ use std::ops::{Index, IndexMut};
 
 use slab::Slab;
 
-use super::{Entry, SourceId};
+use super::{Entry, SourceId, State};
+use crate::engine::sink::DeliveryId;
 
 /// The messages in memory. The index of a removed entry is reused.
 #[derive(Debug, Default)]
@@ -41,6 +42,19 @@ impl Entries {
     /// was kept while the message could finish.
     pub(super) fn get_live(&self, seq: u64, index: usize) -> Option<&Entry> {
         self.slab.get(index).filter(|entry| entry.seq == seq)
+    }
+
+    /// Returns the entry of a delivery, unless that has its outcome or has been taken back.
+    pub(super) fn pending(&self, id: DeliveryId) -> Option<&Entry> {
+        self.slab.get(id.index).filter(|entry| {
+            matches!(entry.state, State::InFlight { serial, .. } if serial == id.serial)
+                && entry.accepted.is_none()
+        })
+    }
+
+    /// Returns whether a delivery is pending, and has no reply yet either.
+    pub(super) fn awaits_sink(&self, id: DeliveryId) -> bool {
+        self.pending(id).is_some_and(|entry| !entry.is_answered)
     }
 
     pub(super) fn iter(&self) -> slab::Iter<'_, Entry> {

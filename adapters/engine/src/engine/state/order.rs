@@ -114,8 +114,9 @@ impl Entry {
             && !sink.allows_one_per_key(settings)
     }
 
-    /// Returns whether the route may give up this queued message, to make room or after its timeout.
-    /// One that was accepted stays, because it is sent again if an earlier one is accepted after it.
+    /// Returns whether the route may give up this queued message, to make room or after its
+    /// timeout. One that was accepted stays, because it is sent again if an earlier one is accepted
+    /// after it.
     pub(super) const fn may_be_removed(&self) -> bool {
         self.accepted.is_none()
     }

@@ -26,8 +26,8 @@ pub(super) const READ_ROWS: usize = 128;
 /// How many keys are searched for one that may read into a full buffer.
 const MAX_SEARCHED_KEYS: usize = 16;
 
-/// The rate at which waiting keys may read rows for their retries, so that any number of them leaves
-/// the store and the destination to the others. It doubles while retries succeed.
+/// The rate at which waiting keys may read rows for their retries, so that any number of them
+/// leaves the store and the destination to the others. It doubles while retries succeed.
 #[derive(Debug, Default)]
 pub(super) struct RetryBudget(usize);
 
@@ -84,7 +84,8 @@ pub(super) struct Page {
 }
 
 impl NextRead {
-    /// Chooses the rows for `room` bytes. Returns them, the request for the store, and its most bytes.
+    /// Chooses the rows for `room` bytes. Returns them, the request for the store, and its most
+    /// bytes.
     pub(super) fn select(
         self,
         keys: &mut Keys,
@@ -144,8 +145,8 @@ impl Page {
         }
         let is_unread = matches!(selection, Selection::Unread(_));
         let is_removed = |envelope: &Envelope| {
-            // A row is removed before its message is sent, so that a crash cannot send it twice.
-            // The row of a waiting key is still the only copy.
+            // The row of an at-most-once message is removed first, so that a crash cannot send it
+            // twice. While its key waits, that row has to stay as the only copy.
             let is_read_later = is_unread
                 && settings.spool.takes_late()
                 && keys.is_skipped(key_of(envelope, settings));
@@ -177,7 +178,8 @@ impl RouteCore {
         let row_size = self.backlog.mean_bytes().saturating_add(ENTRY_OVERHEAD);
         let limit = self.shares.rows_to_read(row_size, is_sink_idle, usage);
         let limit = limit.min(READ_ROWS);
-        // Sources refill a full buffer at once, and it may be full of messages that wait for this row.
+        // Sources refill a full buffer at once, and it may be full of messages that wait for this
+        // row.
         let may_overdraw = is_sink_idle || !self.shares.is_overdrawn(READ_ROWS, usage);
         let has_retries = !keys.needs_retry_row.is_empty() && keys.retry_budget.0 > 0;
         if has_retries && (limit > 0 || may_overdraw) {

@@ -67,9 +67,8 @@ impl RouteCore {
             }
             // A spooled message has been acknowledged, so its source cannot take it back.
             DeadLetterTarget::Source | DeadLetterTarget::Store if self.has_store => {
-                let halts = self.settings.dead_letter == DeadLetterTarget::Stop;
-                self.dead_letters
-                    .insert(index, &mut self.entries[index], cause, reason, halts);
+                let entry = &mut self.entries[index];
+                self.dead_letters.insert(index, entry, cause, reason, false);
             }
             DeadLetterTarget::Source | DeadLetterTarget::Store | DeadLetterTarget::Discard => {
                 self.finish(index, outcome, now);

@@ -8,8 +8,8 @@
 //!       '-------------------------------------------> Queued
 //! ```
 //!
-//! A held message is written to the spool and then acknowledged, so that it neither blocks its source
-//! nor is lost. Nothing else is stored: forgetting a topic only causes an extra message.
+//! A held message is written to the spool and then acknowledged, so that it neither blocks its
+//! source nor is lost. Nothing else is stored: forgetting a topic only causes an extra message.
 //!
 //! Intervals are measured between arrival times, so a backlog is thinned like live messages.
 
@@ -210,8 +210,8 @@ impl RouteCore {
                 self.acknowledge(index, AckAction::Acknowledge, Outcome::Accepted, now);
             }
         } else if self.settings.can_spool {
-            // After a crash, the spool is sent before what the source redelivers. The earlier messages
-            // need rows too, or one of them would arrive last.
+            // After a crash, the spool is sent before what the source redelivers. The earlier
+            // messages need rows too, or one of them would arrive last.
             for (seq, index) in needs_rows {
                 let entry = self.entries.get_live(seq, index);
                 if entry.is_some_and(Entry::may_get_row) {

@@ -260,7 +260,8 @@ impl RouteCore {
     ) {
         let entry = &self.entries[index];
         let key_id = entry.key;
-        // A route that carries only ticks writes no rows, so a row is from an earlier configuration.
+        // A route that carries only ticks writes no rows, so a row is from an earlier
+        // configuration.
         let is_tick = self.settings.is_tick(&entry.envelope) && entry.row == Row::None;
         // A full destination may refuse one message and accept the next, which would reorder them.
         let may_be_full = matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull)

@@ -145,8 +145,8 @@ impl RouteCore {
         self.calls.unwritten.insert((entry.seq, index));
     }
 
-    /// Writes the rows of live messages again once a subscriber has left them unacknowledged, so that
-    /// they wait for one after a restart too.
+    /// Writes the rows of live messages again once a subscriber has left them unacknowledged, so
+    /// that they wait for one after a restart too.
     pub(super) fn keep_unacknowledged(&mut self, now: Instant) {
         if self.sink.has_consumers.is_none() {
             return;
@@ -188,7 +188,7 @@ impl RouteCore {
             self.calls.reading = Reading::Idle;
         }
         let may_retry = self.calls.retry_at.is_none();
-        // A store that only refused a write is full. Reads and removals go on, and make room.
+        // A store that only refused a write is full. Reads and removals continue, and free space.
         let may_use = may_retry || !self.calls.io_failed;
         if may_use && self.calls.can_remove(&self.entries) {
             let rows = std::mem::take(&mut self.calls.finished);

@@ -3,15 +3,16 @@
 //! A broker sends only a window of unacknowledged messages: 20 per round trip to the destination,
 //! for Mosquitto. The rest waits in a queue that may overflow, and that the gateway cannot see. The
 //! broker does not state its window either. The evidence is that the number of unacknowledged
-//! messages returns to the same maximum after each acknowledgement. That takes half a second. A source
-//! that knows its window says when it is full, which is soon enough for a silent destination too.
+//! messages returns to the same maximum after each acknowledgement. That takes half a second. A
+//! source that knows its window says when it is full, which is soon enough for a silent destination
+//! too.
 
 /// A smaller window is taken for a sender that waits for its acknowledgements by choice.
 pub(super) const MIN_WINDOW: usize = 10;
 /// By how many the samples with a full window must outnumber the others.
 const FULL_SAMPLES: u32 = 5;
-/// The same for a window that its source knows. At 3,000 messages a second, Mosquitto's queue of 1,000
-/// overflows before the fourth.
+/// The same for a window that its source knows. At 3,000 messages a second, Mosquitto's queue of
+/// 1,000 overflows before the fourth.
 const KNOWN_FULL_SAMPLES: u32 = 2;
 /// The number of samples after which a maximum that was not reached again is forgotten.
 const FORGET_AFTER: u32 = 300;

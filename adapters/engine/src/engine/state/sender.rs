@@ -77,8 +77,8 @@ impl Sender {
         self.0
     }
 
-    /// Returns a second identity of this sender, for its messages that need not wait for its reliable
-    /// ones. MQTT orders only messages of the same QoS.
+    /// Returns a second identity of this sender, for its messages that need not wait for its
+    /// reliable ones. MQTT orders only messages of the same QoS.
     pub(super) const fn at_most_once(self) -> Self {
         Self(self.0 | AT_MOST_ONCE)
     }

@@ -106,8 +106,8 @@ impl RouteCore {
         }
     }
 
-    /// Admits to the spool the messages of a backlog that would be lost. They are in memory already,
-    /// so they need no room.
+    /// Admits to the spool the messages of a backlog that would be lost. They are in memory
+    /// already, so they need no room.
     pub(super) fn store_backlog(&mut self, id: SourceId, now: Instant) {
         let shutdown = self.controls.shutdown;
         let settings = &self.settings;

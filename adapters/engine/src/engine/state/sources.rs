@@ -231,7 +231,8 @@ impl Sources {
         self.notify(id);
     }
 
-    /// Takes a source's acknowledgements and admitted requests, and returns the size of its backlog.
+    /// Takes a source's acknowledgements and admitted requests, and returns the size of its
+    /// backlog.
     pub(crate) fn poll(
         &mut self,
         id: SourceId,

@@ -117,8 +117,8 @@ impl RouteCore {
         self.request_row(index);
     }
 
-    /// Writes the messages that precede a late one. Those of a source that waits stay in memory, unless
-    /// the late one has their key, or is from such a source too.
+    /// Writes the messages that precede a late one. Those of a source that waits stay in memory,
+    /// unless the late one has their key, or is from such a source too.
     fn request_rows_before(&mut self, index: usize) {
         if std::mem::take(&mut self.unspooled.is_stale) {
             let waits = |entry: &Entry| self.sources.when_slow(entry) == WhenSlow::Wait;

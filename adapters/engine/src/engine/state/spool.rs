@@ -12,8 +12,8 @@
 //! row is written. Two kinds of rows are out of line: the reader ignores a *passed* one, and a
 //! *skipped* one stays on disk until its ordering key asks for it.
 //!
-//! [`spool_policy`](super::spool_policy) decides when a message is written, and [`rows`](super::rows) calls the
-//! store.
+//! [`spool_policy`](super::spool_policy) decides when a message is written, and
+//! [`rows`](super::rows) calls the store.
 
 mod backlog;
 mod marks;
@@ -238,7 +238,8 @@ impl Spool {
         Some(arrival)
     }
 
-    /// Returns the numbers that the reader reads next, unless it has nothing to read or has to wait.
+    /// Returns the numbers that the reader reads next, unless it has nothing to read or has to
+    /// wait.
     pub(super) fn unread(&self) -> Option<Range<u64>> {
         (self.cursor < self.unread_end && self.has_room_for_rows())
             .then_some(self.cursor..self.unread_end)
@@ -349,7 +350,8 @@ impl Spool {
         rows
     }
 
-    /// Returns the senders that have more than `factor` times the skipped rows or keys that are left.
+    /// Returns the senders that have more than `factor` times the skipped rows or keys that are
+    /// left.
     pub(super) fn senders_over_share(&self, factor: usize) -> Vec<Sender> {
         let rows = self.skipped_rows - self.skipped.len();
         let max_rows = self.limits.rows.saturating_sub(rows) * factor;

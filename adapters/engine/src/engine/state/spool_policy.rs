@@ -33,9 +33,9 @@ pub(super) enum SpoolReason {
 /// | [`Late`](SpoolReason::Late) | it is not delivered promptly, and its source must not wait |
 /// | [`BlocksOthers`](SpoolReason::BlocksOthers) | its ordering key holds up other keys |
 ///
-/// A route is *behind* once a message has waited for [`SPOOL_AFTER`], or sooner if a source's window
-/// stays full. All messages then count as late, also those that have just arrived. Otherwise the
-/// spool would take only one window of the source per [`SPOOL_AFTER`].
+/// A route is *behind* once a message has waited for [`SPOOL_AFTER`], or sooner if a source's
+/// window stays full. All messages then count as late, also those that have just arrived. Otherwise
+/// the spool would take only one window of the source per [`SPOOL_AFTER`].
 ///
 /// Some events write messages without asking: a [spool lock](super::spool_lock), a
 /// [report's interval](super::report), a [stall](super::outage) of fifteen minutes, and a
@@ -84,14 +84,15 @@ pub(super) struct UnspooledMessage {
     /// The time since its admission.
     pub(super) age: Duration,
     pub(super) is_connected: bool,
-    /// Whether the route applies backpressure when it is full, instead of another `overflow` policy.
+    /// Whether the route applies backpressure when it is full, instead of another `overflow`
+    /// policy.
     pub(super) blocks_source: bool,
     /// Whether the route is about to close, and the source will not send the message again.
     pub(super) is_lost_at_exit: bool,
     pub(super) blocks_others: bool,
 }
 
-/// The messages that are in the spool or on their way there.
+/// The messages that are in the spool, or are being written to it.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct SpoolLevel {
     /// The backlog and the arriving messages.
@@ -132,7 +133,8 @@ impl SpoolPolicy {
     }
 
     /// Returns whether a new message may enter the spool whatever `overflow` is, and even while the
-    /// route is stopped. `would_be_lost` is whether the route is about to close without admitting it.
+    /// route is stopped. `would_be_lost` is whether the route is about to close without admitting
+    /// it.
     pub(super) fn must_not_wait(
         &self,
         when_slow: WhenSlow,
@@ -142,7 +144,8 @@ impl SpoolPolicy {
         let is_asked = match when_slow {
             WhenSlow::AsPlanned => self.plan.while_stopped,
             WhenSlow::Spool => true,
-            // Other sources can keep the spool from ever emptying, so this one cannot wait for that.
+            // Other sources can keep the spool from ever emptying, so this one cannot wait for
+            // that.
             WhenSlow::Wait => spool.has_shared_row,
             WhenSlow::SpoolUpTo(limit) => {
                 spool.has_shared_row || (!spool.is_drained && spool.rows < u64::from(limit))

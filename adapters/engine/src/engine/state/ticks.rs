@@ -33,7 +33,8 @@ impl OverdueTicks {
         self.positions.remove(&tick.part_position);
     }
 
-    /// Returns whether an earlier tick, or its part at the same position, is still at the destination.
+    /// Returns whether an earlier tick, or its part at the same position, is still at the
+    /// destination.
     pub(super) fn has_predecessor_of(&self, tick: &Envelope) -> bool {
         !self.positions.is_empty() && self.positions.contains(&tick.part_position)
     }

@@ -133,8 +133,8 @@ impl Turns {
     }
 }
 
-/// Returns the [second identity](Sender::at_most_once) that an at-most-once message follows too, so that
-/// such messages keep their order when a backlog begins or ends.
+/// Returns the [second identity](Sender::at_most_once) that an at-most-once message follows too, so
+/// that such messages keep their order when a backlog begins or ends.
 fn second_sender(entry: &Entry) -> Option<u64> {
     let second = entry.sender.at_most_once();
     (entry.guarantee == Guarantee::BestEffort && second != entry.sender).then_some(second.id())
