@@ -159,7 +159,7 @@ function alarmEvent(entry) {
   const notes = [
     until === null && "still active",
     entry.count > 1 && `${count(entry.count)} times`,
-    entry.interrupted && "at most: the gateway stopped meanwhile",
+    entry.interrupted && "cut off by a restart",
   ];
   return {
     key: `${alarm.code} ${alarm.subject} ${since}`,
@@ -177,13 +177,14 @@ function alarmEvent(entry) {
 function startEvent(start, index, all) {
   const { at, previous_run: previous, previous_stop: stop } = start;
   const isUnclean = ["crashed", "failed"].includes(previous);
+  const hasLost = start.lost_at_stop > 0;
   return {
     key: `start ${at} ${all.length - index}`,
     at,
     when: moment(at),
-    icon: isUnclean ? "warning" : "flowing",
+    icon: isUnclean || hasLost ? "warning" : "flowing",
     title: `start: ${start.name} ${start.version}`,
-    text: start.message,
+    text: start.message + (hasLost ? `; the stop lost ${plural(start.lost_at_stop, "message")}` : ""),
     lasted: stop && `down for ${duration(Math.max(0, Date.parse(at) - Date.parse(stop)) / 1000)}`,
     lost: stop && start.lost_at_stop,
   };
