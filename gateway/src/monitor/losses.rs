@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use weida_engine::RouteId;
-use weida_engine::metrics::{Labels, LossCause, MESSAGES_LOST, MetricsScope, label};
+use weida_engine::metrics::{Labels, LossCause, MetricsScope, label};
 
 use super::GatewayState;
 use crate::route::RouteShared;
@@ -41,8 +41,6 @@ pub(super) struct Loss {
 pub(super) struct LossLedger {
     /// The routes by name. A removed one stays until it has drained.
     routes: HashMap<RouteId, WatchedRoute>,
-    /// The last value of each series of the other parts that is not 0.
-    counted: HashMap<Labels, u64>,
     /// The messages lost since startup.
     pub(super) total: u64,
 }
@@ -59,7 +57,7 @@ impl LossLedger {
     /// Returns the losses since the previous call.
     pub(super) fn sample(&mut self, state: &GatewayState) -> Vec<Loss> {
         let mut losses = self.sample_routes(state);
-        losses.extend(self.sample_other_parts(state.metrics()));
+        losses.extend(sample_other_parts(state.metrics()));
         self.total += losses.iter().map(|loss| loss.messages).sum::<u64>();
         losses
     }
@@ -96,33 +94,19 @@ impl LossLedger {
         }
         losses
     }
+}
 
-    fn sample_other_parts(&mut self, metrics: &MetricsScope) -> Vec<Loss> {
-        let mut losses = Vec::new();
-        let previous = std::mem::take(&mut self.counted);
-        for (labels, value) in metrics.values(&MESSAGES_LOST) {
-            let total = value as u64;
-            if total == 0 {
-                continue;
-            }
-            let Some((part, cause)) = parse(&labels).filter(|(part, _)| !part.is_route()) else {
-                continue;
-            };
-            // A series starts again if its part is removed and added.
-            let before = previous.get(&labels).copied().unwrap_or(0);
-            let messages = total.checked_sub(before).unwrap_or(total);
-            self.counted.insert(labels, total);
-            if messages > 0 {
-                losses.push(Loss {
-                    part,
-                    cause,
-                    messages,
-                    are_requests: false,
-                });
-            }
-        }
-        losses
-    }
+fn sample_other_parts(metrics: &MetricsScope) -> impl Iterator<Item = Loss> {
+    let increases = metrics.take_losses().into_iter();
+    increases.filter_map(|(labels, messages)| {
+        let (part, cause) = parse(&labels).filter(|(part, _)| !part.is_route())?;
+        Some(Loss {
+            part,
+            cause,
+            messages,
+            are_requests: false,
+        })
+    })
 }
 
 impl WatchedRoute {
@@ -142,7 +126,7 @@ impl WatchedRoute {
     }
 }
 
-/// Reads the labels of a series of [`MESSAGES_LOST`], whose cause comes last.
+/// Reads the labels of a series of `messages_lost_total`, whose cause comes last.
 fn parse(labels: &Labels) -> Option<(Part, LossCause)> {
     let [.., (kind, name), (_, cause)] = labels.as_slice() else {
         return None;
@@ -161,6 +145,19 @@ mod tests {
 
     use super::*;
     use crate::monitor::{AlarmCode, HistoryRange};
+
+    #[test]
+    fn losses_of_a_part_that_is_removed_between_two_samples_are_counted() {
+        let state = GatewayState::new("test".into(), None, MetricsScope::default());
+        for expected in [5, 10] {
+            let listener = state.metrics().child().with_label("listener", "devices");
+            listener.loss_counter(LossCause::SessionEnded).inc_by(5);
+            drop(listener);
+            state.sample(Instant::now());
+            assert_eq!(state.monitor().lost(), expected);
+        }
+        assert!(!state.render_metrics().unwrap().contains("devices\",cause"));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn every_cause_is_charted_and_only_unexpected_ones_raise_the_alarm() {

@@ -11,8 +11,8 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder
 use prometheus_client::registry::Registry;
 
 use super::{
-    Counter, FloatGauge, Gauge, Histogram, Kind, LATENCY_BUCKETS, LatencyCounts, Metric,
-    SIZE_BUCKETS,
+    Counter, FloatGauge, Gauge, Histogram, Kind, LATENCY_BUCKETS, LatencyCounts, MESSAGES_LOST,
+    Metric, SIZE_BUCKETS,
 };
 
 /// The label keys and values of one series.
@@ -56,6 +56,14 @@ pub struct MetricsScope {
 struct Index {
     families: BTreeMap<&'static str, (Metric, Family)>,
     collectors: Vec<Weak<BoxedCollector>>,
+    /// The exception: each series of [`MESSAGES_LOST`] stays until its last value has been taken.
+    losses: BTreeMap<Labels, LossSeries>,
+}
+
+struct LossSeries {
+    series: Arc<Series>,
+    /// The value at the previous [`MetricsScope::take_losses`].
+    taken: u64,
 }
 
 type Family = BTreeMap<Labels, Weak<Series>>;
@@ -209,6 +217,26 @@ impl MetricsScope {
             .collect()
     }
 
+    /// Returns the increase of each series of [`MESSAGES_LOST`] since the previous call, for the
+    /// whole registry. That includes series whose owners have been dropped since.
+    #[must_use]
+    pub fn take_losses(&self) -> Vec<(Labels, u64)> {
+        let mut increases = Vec::new();
+        self.index.lock().losses.retain(|labels, loss| {
+            // Check this first, so that an owner cannot count a loss after the last reading.
+            let has_owner = Arc::strong_count(&loss.series) > 1;
+            if let Series::Counter(counter) = &*loss.series {
+                let total = counter.get();
+                if total > loss.taken {
+                    increases.push((labels.clone(), total - loss.taken));
+                    loss.taken = total;
+                }
+            }
+            has_owner
+        });
+        increases
+    }
+
     /// Appends the whole registry to `out` in the OpenMetrics text format, including `# EOF`.
     ///
     /// # Errors
@@ -239,6 +267,13 @@ impl MetricsScope {
         let slot = index.family(metric).entry(labels.clone()).or_default();
         let series = slot.upgrade().unwrap_or_else(|| Arc::new(create()));
         *slot = Arc::downgrade(&series);
+        if metric.name == MESSAGES_LOST.name {
+            let loss = index.losses.entry(labels.clone());
+            loss.or_insert_with(|| LossSeries {
+                series: Arc::clone(&series),
+                taken: 0,
+            });
+        }
         drop(index);
         self.owner
             .lock()
