@@ -80,7 +80,7 @@ fn load_cluster(global: &GlobalArgs) -> Result<(Cluster, OwnerGuard), Exit> {
     let broker = global.load(&[])?.cluster.map(|cluster| cluster.broker);
     let broker = format!("broker.{}.", broker.unwrap_or_default());
     let config = global.load(&[&broker, "identity."])?;
-    let owner = OwnerGuard::new(&config);
+    let owner = OwnerGuard::new(&config)?;
     let cluster = Cluster::new(config.into());
     let cluster =
         cluster.ok_or_else(|| terminal::fail_with("the configuration has no [cluster]"))?;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Dir, Mode, OFlags, open, openat};
 use rustix::io::Errno;
 
-use super::terminal;
+use super::{Exit, terminal};
 use crate::config::Config;
 
 /// The starts of the names that commands create in the data folder, besides the store.
@@ -28,11 +28,20 @@ pub(super) struct OwnerGuard {
 }
 
 impl OwnerGuard {
-    pub(super) fn new(config: &Config) -> Self {
-        Self {
-            data_dir: config.gateway.data_dir.clone(),
-            store: config.store.path.clone(),
+    /// Fails for root if a link of another user could redirect the command's writes.
+    pub(super) fn new(config: &Config) -> Result<Self, Exit> {
+        let data_dir = config.gateway.data_dir.clone();
+        let store = config.store.path.clone();
+        if rustix::process::geteuid().is_root()
+            && let Some(link) = find_foreign_link(&data_dir, &store)
+        {
+            return Err(terminal::fail_with(format!(
+                "{} is a symbolic link that root does not own, so nothing was changed; remove the \
+                 link, or run this command as the gateway's user",
+                link.display()
+            )));
         }
+        Ok(Self { data_dir, store })
     }
 
     fn give_back(&self) -> io::Result<()> {
@@ -44,9 +53,7 @@ impl OwnerGuard {
             return Ok(());
         };
         for name in names(&folder)? {
-            let text = name.to_string_lossy();
-            let is_created = CREATED.iter().any(|start| text.starts_with(start));
-            if is_created || self.store.starts_with(self.data_dir.join(&name)) {
+            if is_created(&name) || self.store.starts_with(self.data_dir.join(&name)) {
                 give(&folder, &name, &owner)?;
             }
         }
@@ -66,6 +73,36 @@ impl Drop for OwnerGuard {
             ));
         }
     }
+}
+
+fn is_created(name: &OsStr) -> bool {
+    let name = name.to_string_lossy();
+    CREATED.iter().any(|start| name.starts_with(start))
+}
+
+/// Returns a link that root does not own, on the way to the files that commands write or among them.
+fn find_foreign_link(data_dir: &Path, store: &Path) -> Option<PathBuf> {
+    let is_foreign_link = |path: &Path| {
+        let metadata = path.symlink_metadata();
+        metadata.is_ok_and(|metadata| metadata.is_symlink() && metadata.uid() != 0)
+    };
+    let entries = |folder: &Path| folder.read_dir().into_iter().flatten().flatten();
+    let mut ancestors = store.ancestors().chain(data_dir.ancestors());
+    if let Some(link) = ancestors.find(|path| is_foreign_link(path)) {
+        return Some(link.to_owned());
+    }
+    let created = entries(data_dir).filter(|entry| is_created(&entry.file_name()));
+    let mut pending = Vec::from_iter(created.chain(entries(store)));
+    while let Some(entry) = pending.pop() {
+        let path = entry.path();
+        if is_foreign_link(&path) {
+            return Some(path);
+        }
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            pending.extend(entries(&path));
+        }
+    }
+    None
 }
 
 /// Opens a folder that exists and does not belong to root.
@@ -120,9 +157,25 @@ fn give(folder: &File, name: &OsStr, owner: &Metadata) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::{chown, symlink};
+    use std::os::unix::fs::{chown, lchown, symlink};
 
     use super::*;
+
+    #[test]
+    fn link_is_found_unless_root_owns_it() {
+        for name in ["store", "store/a/segment", "gateway.id", "cluster-a/copy"] {
+            let data = tempfile::tempdir().unwrap();
+            let link = data.path().join(name);
+            fs::create_dir_all(link.parent().unwrap()).unwrap();
+            symlink("missing", &link).unwrap();
+            let find = || find_foreign_link(data.path(), &data.path().join("store"));
+            if rustix::process::geteuid().is_root() {
+                assert_eq!(find(), None);
+                lchown(&link, Some(54_321), None).unwrap();
+            }
+            assert_eq!(find(), Some(link));
+        }
+    }
 
     #[test]
     fn files_of_root_are_given_back_but_not_through_a_link() {

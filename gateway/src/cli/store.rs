@@ -224,8 +224,9 @@ pub(super) fn open_intact(source: &Path, folder: &Path) -> Result<Snapshot, Exit
 }
 
 fn lock(config: &Config) -> Result<(OwnerGuard, DataDir), Exit> {
+    let owner = OwnerGuard::new(config)?;
     let lock = DataDir::lock(&config.gateway.data_dir).map_err(|error| terminal::fail(&error))?;
-    Ok((OwnerGuard::new(config), lock))
+    Ok((owner, lock))
 }
 
 pub(super) fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> Exit {
