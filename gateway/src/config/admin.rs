@@ -19,8 +19,9 @@ const DEFAULT_ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
 /// The environment variable that the container image sets to its own name.
 pub(crate) const IMAGE_VARIABLE: &str = "WEIDA_GATEWAY_IMAGE";
-const ADD_TOKEN_HELP: &str = "run `(umask 077; openssl rand -hex 32 > admin.token)` \
-    beside this file, and add `token_file = \"admin.token\"` to `[admin]`";
+const ADD_TOKEN_HELP: &str = "run `openssl rand -hex 32 | install -m 640 /dev/stdin admin.token \
+    && chgrp --reference=. admin.token` beside this file, and add `token_file = \"admin.token\"` \
+    to `[admin]`";
 
 /// The HTTP server for the dashboard, the admin API, health checks and metrics.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
