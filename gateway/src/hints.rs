@@ -27,10 +27,11 @@ const LOCAL_COMMANDS: [&str; 8] = [
 ];
 
 /// The keys that `bridge` can set, with what its user knows them as. The first match wins.
-const BRIDGE_TERMS: [(&str, &str); 11] = [
+const BRIDGE_TERMS: [(&str, &str); 12] = [
     ("`bind`", "`--admin` or `--weida`"),
     ("`data_dir`", "`--data-dir`"),
     ("`from.topic`", "`--topic`"),
+    ("`gateway.data_dir`", "`--data-dir`"),
     ("`password_env`", "the password"),
     ("`tls.ca_file`", "`--ca-file`"),
     ("`subject` in `to`", "`--to-topic`"),
@@ -75,12 +76,13 @@ pub(crate) fn sudo_prefix() -> &'static str {
     CURRENT.read().sudo_prefix()
 }
 
-/// Adds the options of this process's gateway to each command in `text`.
+/// Adds the options of this process's gateway to each command in `text`. Under `bridge`, it also
+/// replaces each key of a configuration file with its flag, or else points to `--print`.
 pub(crate) fn complete(text: &str) -> Cow<'_, str> {
     CURRENT.read().complete(text)
 }
 
-/// Like [`complete`]. Under `bridge`, it also replaces the keys of a configuration file.
+/// Like [`complete`]. Under `bridge`, it also removes the advice that needs a file.
 pub(crate) fn remedy(text: &str) -> String {
     CURRENT.read().remedy(text)
 }
@@ -124,6 +126,14 @@ impl Invocation {
     }
 
     fn complete<'a>(&self, text: &'a str) -> Cow<'a, str> {
+        let text = self.complete_commands(text);
+        match &self.bridge_keys {
+            Some(keys) if text.contains('`') => explain_keys(&text, keys).into(),
+            Some(_) | None => text,
+        }
+    }
+
+    fn complete_commands<'a>(&self, text: &'a str) -> Cow<'a, str> {
         if !text.contains(QUOTED_START) {
             return text.into();
         }
@@ -144,6 +154,26 @@ impl Invocation {
             None => self.complete(text).into_owned(),
         }
     }
+}
+
+/// Tells the user of `bridge` how to set the `keys` that `text` names. Unlike a remedy, an error
+/// cannot be cut.
+fn explain_keys(text: &str, keys: &[String]) -> String {
+    // A plain word, such as `mqtt`, can also be the name of a broker or a topic.
+    let is_unambiguous = |mention: &str| mention.contains(['.', '_', '[', '=']);
+    let mut text = text.to_owned();
+    for (key, term) in BRIDGE_TERMS {
+        if is_unambiguous(key) {
+            text = text.replace(key, term);
+        }
+    }
+    let mut mentions = text.split('`').skip(1).step_by(2);
+    let needs_file = mentions.any(|mention| is_unambiguous(mention) && is_key(mention, keys));
+    if !needs_file || text.contains(USE_A_FILE) {
+        return text;
+    }
+    let (sentence, line_end) = text.split_at(text.trim_end().len());
+    format!("{}. {USE_A_FILE}{line_end}", sentence.trim_end_matches('.'))
 }
 
 /// Rewrites a remedy for the user of `bridge`, who has none of `keys`.
@@ -223,6 +253,28 @@ mod tests {
             "Run `weida-gateway tap up --url http://a:1` (not `weida`), or `weida-gateway check \
              --config '/a b.toml'`."
         );
+    }
+
+    #[test]
+    fn error_under_bridge_says_how_to_set_the_key_that_it_names() {
+        let bridge = Invocation {
+            bridge_keys: Some(crate::config::key_paths(&crate::registry::adapters())),
+            ..Invocation::PLAIN
+        };
+        for (error, expected) in [
+            ("no match in `from.topic`", "no match in `--topic`"),
+            (
+                "raise `limits.memory_high`\n",
+                "raise `limits.memory_high`. FILE\n",
+            ),
+            ("set `reply_prefix`.", "set `reply_prefix`. FILE"),
+            ("`mqtt` refuses `plant.a`", "`mqtt` refuses `plant.a`"),
+        ] {
+            let adapted = bridge.complete(error);
+            assert_eq!(adapted, expected.replace("FILE", USE_A_FILE));
+            assert_eq!(bridge.complete(&adapted), adapted);
+            assert_eq!(Invocation::PLAIN.complete(error), error);
+        }
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl LastError {
     fn now(message: impl Into<String>) -> Self {
         Self {
             at: format_time(SystemTime::now()),
-            message: message.into(),
+            message: crate::hints::complete(&message.into()).into_owned(),
         }
     }
 }

@@ -51,7 +51,10 @@ impl BrokerInfo {
             address: broker.address.clone(),
             url: configured_url(state, broker),
             state: broker.state.to_owned(),
-            reason: broker.reason.as_deref().map(str::to_owned),
+            reason: broker
+                .reason
+                .as_deref()
+                .map(|reason| crate::hints::complete(reason).into_owned()),
             remedy: broker
                 .reason
                 .as_ref()

@@ -181,7 +181,9 @@ impl RouteView {
                 status.state,
                 status.reason.as_deref(),
             ),
-            reason: status.reason.map(Into::into),
+            reason: status
+                .reason
+                .map(|reason| crate::hints::complete(&reason).into_owned()),
             remedy,
             waiting_seconds: status
                 .since

@@ -13,12 +13,8 @@ pub(super) fn print(diagnostics: &Diagnostics, draft: &ConfigDraft) {
     for diagnostic in diagnostics.iter() {
         let flag = flag(diagnostic, draft).map(|flag| format!("{flag}: "));
         let text = format!("{}{}", flag.unwrap_or_default(), diagnostic.message);
-        match diagnostic.severity {
-            Severity::Error => drop(terminal::fail_with(text)),
-            Severity::Warning => terminal::note(format!("warning: {text}")),
-        }
         let help = &diagnostic.help;
-        terminal::note(match diagnostic.code {
+        let help = match diagnostic.code {
             "E023" => {
                 "  help: use a TLS scheme in the URL, or add --allow-plaintext-password".into()
             }
@@ -33,7 +29,11 @@ pub(super) fn print(diagnostics: &Diagnostics, draft: &ConfigDraft) {
                 format!("  help: put the source's password in {from}, or the destination's in {to}")
             }
             _ => help_line(help),
-        });
+        };
+        match diagnostic.severity {
+            Severity::Error => drop(terminal::fail_with(format!("{text}\n{help}"))),
+            Severity::Warning => terminal::note(format!("warning: {text}\n{help}")),
+        }
     }
 }
 
