@@ -24,9 +24,14 @@ pub(crate) const HEADER: &str = "weida-gateway-recipient";
 ///
 /// The first survives an edit of the file, and the second a copy of it under another name.
 pub(crate) fn ids(file: Option<&Path>, name: &str, data_dir: &Path) -> Vec<String> {
-    let of_file = file.and_then(|file| id(folder_of(file), file.file_name()?.as_encoded_bytes()));
+    let of_file = file.and_then(file_id);
     let of_data = id(data_dir, name.as_bytes());
     of_file.into_iter().chain(of_data).collect()
+}
+
+/// Returns the ID of the gateway that was started with `file`.
+pub(crate) fn file_id(file: &Path) -> Option<String> {
+    id(folder_of(file), file.file_name()?.as_encoded_bytes())
 }
 
 /// Identifies `folder` by its inode, because its path depends on the container.

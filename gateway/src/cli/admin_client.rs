@@ -146,6 +146,19 @@ impl AdminClient {
         })
     }
 
+    /// Returns whether the gateway reports that it was started with another file than the client's.
+    pub(super) fn runs_another_file(&self) -> bool {
+        let Some(id) = self.file.as_deref().and_then(recipient::file_id) else {
+            return false;
+        };
+        let headers = Headers {
+            recipient: Some(&id),
+            ..self.headers()
+        };
+        let response = http::request(&self.endpoint, Method::Get, "/api/v1/config", headers);
+        matches!(response, Err(HttpError::OtherGateway { .. }))
+    }
+
     pub(super) const fn endpoint(&self) -> &AdminEndpoint {
         &self.endpoint
     }

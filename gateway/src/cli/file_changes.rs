@@ -42,7 +42,10 @@ impl FileChanges {
         let keys = changes
             .iter()
             .map(|change| sanitize(&(*change.path).into()));
-        let remedy = if needs_restart(&running, &changes).is_empty() {
+        let remedy = if client.runs_another_file() {
+            "The gateway was started with another file. Edit that one, or restart the gateway \
+             with this one."
+        } else if needs_restart(&running, &changes).is_empty() {
             "To apply the file, run `weida-gateway reload`."
         } else {
             "To apply the file, restart the gateway."

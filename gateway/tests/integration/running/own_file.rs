@@ -60,6 +60,9 @@ fn edit_is_tested_and_reported_until_it_is_reloaded() {
     assert_prints(&gateway, &running, 0, "testing the running gateway");
     assert_prints(&gateway, "status", 0, "configuration in route.hot.when");
     assert_prints(&gateway, "status --json", 0, r#""file_differs":true"#);
+    assert_prints(&gateway, "status", 0, "`weida-gateway reload");
+    std::fs::copy(gateway.path("gateway.toml"), gateway.path("draft.toml")).unwrap();
+    assert_prints(&gateway, "status --config draft.toml", 0, "another file");
     gateway.stdout_of("reload");
     assert!(!differs());
 
