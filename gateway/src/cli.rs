@@ -332,6 +332,23 @@ mod tests {
     }
 
     #[test]
+    fn commands_in_the_remedies_of_alarms_parse() {
+        let page = include_str!("../../docs/operations/alarms.md");
+        let rows = page.lines().filter(|line| line.starts_with("| `"));
+        let remedies = rows.filter_map(|row| row.rsplit(" | ").next());
+        let mut count = 0;
+        for mention in remedies.flat_map(|remedy| remedy.split('`').skip(1).step_by(2)) {
+            let words = Vec::from_iter(mention.split(' '));
+            if Arguments::command().find_subcommand(words[0]).is_some() && words.len() > 1 {
+                let result = Arguments::try_parse_from([&["weida-gateway"], &*words].concat());
+                assert!(result.is_ok(), "{mention}");
+                count += 1;
+            }
+        }
+        assert!(count >= 10, "{count}");
+    }
+
+    #[test]
     fn documented_commands_parse() {
         let calls = weida_testkit::book::calls("weida-gateway").unwrap();
         assert!(calls.len() >= 6, "{calls:?}");

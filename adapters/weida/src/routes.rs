@@ -131,8 +131,8 @@ pub(crate) struct ActiveRoutes {
 }
 
 impl ActiveRoutes {
-    pub(crate) fn incidents(&self) -> Vec<Incident> {
-        self.queues.incidents()
+    pub(crate) fn incidents(&self, sites: &Sites) -> Vec<Incident> {
+        self.queues.incidents(sites)
     }
 
     pub(crate) fn refresh_metrics(&self) {

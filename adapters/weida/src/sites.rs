@@ -376,7 +376,7 @@ impl Sites {
         presence
     }
 
-    fn name(&self, key: &Fingerprint) -> String {
+    pub(crate) fn name(&self, key: &Fingerprint) -> String {
         self.peers
             .load()
             .get(key)

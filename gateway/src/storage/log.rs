@@ -153,8 +153,8 @@ pub(crate) enum FolderError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(
-        "{0}; nothing was changed. Restore a backup with `weida-gateway store restore`, or give up \
-         the data with `weida-gateway store repair --start-empty`"
+        "{0}; nothing was changed. Restore a backup with `weida-gateway store restore FOLDER`, or \
+         give up the data with `weida-gateway store repair --start-empty`"
     )]
     Unreadable(Box<dyn std::error::Error + Send + Sync>),
     #[error(

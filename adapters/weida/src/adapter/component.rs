@@ -277,7 +277,7 @@ impl Component<WeidaAdapter> for WeidaComponent {
     }
 
     fn incidents(&self) -> Vec<Incident> {
-        let mut incidents = self.0.active.lock().routes.incidents();
+        let mut incidents = self.0.active.lock().routes.incidents(&self.0.sites);
         incidents.extend(self.0.sites.incidents());
         incidents
     }

@@ -47,6 +47,7 @@ use crate::routes::headers::EnvelopeCodec;
 use crate::routes::route::WeidaRoute;
 use crate::routes::sent_state::SentState;
 use crate::runtime::RuntimeContext;
+use crate::sites::Sites;
 use crate::wrong_reader::WrongReader;
 
 pub(super) type Queue = weida_broker::Queue<EnvelopeCodec>;
@@ -153,6 +154,14 @@ impl QueueLease {
             absent_for,
             is_refusing,
         }
+    }
+}
+
+impl Drop for QueueLease {
+    fn drop(&mut self) {
+        // No later refresh finds this queue.
+        let has_timeouts = self.store.has_timeouts.load(Relaxed);
+        self.metrics.count_losses(&self.queue, has_timeouts);
     }
 }
 
@@ -579,7 +588,7 @@ impl ActiveQueues {
         lease
     }
 
-    pub(crate) fn incidents(&self) -> Vec<Incident> {
+    pub(crate) fn incidents(&self, sites: &Sites) -> Vec<Incident> {
         let leases = self
             .queues
             .values()
@@ -624,10 +633,20 @@ impl ActiveQueues {
                     lease.queue.stats().overflowed,
                 )
             };
+            let path = &lease.store.path;
+            let site = lease.consumers.lock().site;
+            // The remedy for a site's queue is a command that takes the site's name.
+            let (subject, place) = match site {
+                Some(key) if kind == IncidentKind::SiteQueueFull => {
+                    (sites.name(&key).into(), format!(" at {path}"))
+                }
+                Some(_) | None => (Arc::clone(path), String::new()),
+            };
             Incident {
                 kind,
-                subject: Arc::clone(&lease.store.path),
-                message: format!("{cause}, so its oldest messages become dead letters").into(),
+                subject,
+                message: format!("{cause}{place}, so its oldest messages become dead letters")
+                    .into(),
                 count,
             }
         });

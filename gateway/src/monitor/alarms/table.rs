@@ -283,8 +283,8 @@ alarms! {
         "site_queue_full",
         "The full queue of an [absent or stalled site](../guides/sites.md#add-more-sites) has \
          dead-lettered its oldest messages.",
-        "Bring the site back and replay its dead letters, or run `weida-gateway sites remove`. To \
-         keep more, raise `to.max_bytes`, `to.max_messages` or `store.max_bytes`.",
+        "Bring the site back and replay its dead letters, or run `weida-gateway sites remove \
+         {route}`. To keep more, raise `to.max_bytes`, `to.max_messages` or `store.max_bytes`.",
     )
     .lasting(10 * 60),
     SiteFilterMismatch = warning(
@@ -475,7 +475,8 @@ alarms! {
     SessionsEvicted = warning(
         "sessions_evicted",
         "Stored sessions of a removed or banned login were deleted, because a limit was reached.",
-        "Delete the rest with `weida-gateway sessions purge`. If the ban was a mistake, remove it.",
+        "Delete the rest with `weida-gateway sessions purge PRINCIPAL`. If the ban was a mistake, \
+         remove it.",
     )
     .lasting(10 * 60),
     MemoryHigh = warning(

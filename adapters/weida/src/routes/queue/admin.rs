@@ -68,6 +68,11 @@ impl QueueMetrics {
         self.counters
             .iter()
             .for_each(|counter| counter.refresh(queue));
+        self.count_losses(queue, has_timeouts);
+    }
+
+    /// Adds the queue's new losses to the gateway's total.
+    pub(super) fn count_losses(&self, queue: &Queue, has_timeouts: bool) {
         let expiry = if has_timeouts {
             DropCause::Expired.into()
         } else {
