@@ -39,11 +39,12 @@
 //!
 //! - An *entry* is a message in memory, and a *row* is its copy in the spool.
 //! - A *key* is an ordering key, usually the topic. A *sender* is a site (a gateway that has linked
-//!   to this one), a client or a broker. The messages of each are sent in order.
+//!   to this one), a client or a broker. A key's messages are always sent in order, and a sender's
+//!   unless one of its keys waits.
 //! - *The backlog* is the messages that are only on disk. *A source's backlog* is the messages that
 //!   it has offered, and that the route has not admitted.
 //! - A new message *passes* the backlog if it is sent first, because no row has its key or its
-//!   sender.
+//!   sender. For a best-effort message, only the key counts.
 //! - A *skipped* row stays on disk while its key waits, and the spool's reader continues behind it.
 //! - A *tick* is a run of the periodic checks in [`timers`]. A *timer's tick* is a message from a
 //!   route's timer source; see [`ticks`].
@@ -442,6 +443,7 @@ impl RouteCore {
         let found = spool.unwrap_or_default();
         let mut activity = Activity::default();
         activity.record_movement(now);
+        // The rows of an earlier run are finished in this one, and the counters have to add up.
         counters.received = found.messages;
         counters.received_bytes = found.bytes;
         let settings = RouteSettings::default();
@@ -511,6 +513,7 @@ impl RouteCore {
         let new = &self.settings;
         self.shares.configure(new);
         self.spool_policy.configure(new.spool, new.can_spool);
+        // The rows now have other keys than those that the spool has recorded.
         if old.ordering != new.ordering || old.has_keys_per_peer != new.has_keys_per_peer {
             self.spool.forget_keys();
         }
@@ -560,6 +563,7 @@ impl RouteCore {
         // To keep the order, the new sink waits for the outcomes of the old one.
         self.window.start_handover(now);
         self.set_sink(sink, now);
+        // The reload may have fixed the cause of a failure, so every key tries again at once.
         self.shorten_waits(Duration::ZERO, now);
         self.sources.notify_all();
     }

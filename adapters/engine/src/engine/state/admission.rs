@@ -103,6 +103,7 @@ impl AdmissionCheck<'_> {
     /// Decides on a message whose outcome is known. It needs memory only for its dead letter.
     fn admit_decided(&self) -> Admission {
         let fits = self.options.replay || self.fits_in_bytes();
+        // Even a full buffer takes one, because a rejected message may be larger than the buffer.
         let max_writes = if fits { self.settings.max_in_flight } else { 1 };
         if self.pending_dead_letters >= max_writes.max(1) {
             return Admission::Wait;
@@ -163,6 +164,7 @@ impl AdmissionCheck<'_> {
         let open = self.open_requests;
         // The first request needs no room, so that one-way messages cannot keep out all requests.
         let fits = open < self.shares.slots() && (open == 0 || self.fits_in_bytes());
+        // A request that has failed a check is answered at once, and so needs no room.
         if fits || self.message.verdict.is_some() {
             return Admission::Queue;
         }

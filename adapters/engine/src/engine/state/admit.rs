@@ -36,6 +36,7 @@ impl RouteCore {
         let source = self.sources.remove(id);
         let lost = self.controls.abandoned_outcome();
         for message in source.backlog {
+            // The source redelivers the others, and they are counted then.
             if !message.envelope.is_kept_by_source() {
                 self.discard(1, message.envelope.payload.len() as u64, &lost, now);
             }
@@ -130,6 +131,7 @@ impl RouteCore {
         let is_recalled = |entry: &Entry| {
             entry.redelivers() && entry.source.is_some_and(|(source, _)| source == id)
         };
+        // Only a retry can show that the stall has ended. A timer's next tick is such a retry.
         let kept = if self.outage.is_stalled() && self.settings.tick_period.is_none() {
             self.keys.kept_during_stall(&self.entries)
         } else {
@@ -286,6 +288,7 @@ impl RouteCore {
             message.sender = message.sender.at_most_once();
         }
         let index = self.insert(message, Some(id), self.spool.next_seq(), now);
+        // The message has used a sequence number, for which the reader must expect no row.
         if !matches!(admission, Admission::Spill(_)) {
             self.spool.bypass();
         }
@@ -303,6 +306,7 @@ impl RouteCore {
                 }
             }
             (Admission::Spill(reason), None) => {
+                // A source that would rather wait gets one row for every second delivery.
                 if !self.sources.options(id).when_slow.follows_plan() {
                     self.backlog.use_shared_row();
                 }
@@ -364,7 +368,8 @@ impl RouteCore {
         let index = self.insert(message, Some(id), self.spool.next_seq(), now);
         self.spool.bypass();
         let entry = &mut self.entries[index];
-        // Such a sink would send the requests of one key one at a time.
+        // Inverting the key separates requests from the one-way messages of their topic. A sink
+        // that has one message per key in flight would still send them one at a time.
         entry.key = if self.sink.is_one_per_key {
             !entry.seq
         } else {
@@ -372,6 +377,7 @@ impl RouteCore {
         };
         entry.timeout_at = Some(deadline);
         self.may_expire = true;
+        // The route has changed since it admitted the request.
         if self.controls.is_closed()
             || self.controls.is_spool_locked()
             || self.settings.requests.is_none()
@@ -390,6 +396,7 @@ impl RouteCore {
 
     /// Ends an attempt, whether or not it has finished. The caller then removes its source.
     pub(crate) fn cancel_attempt(&mut self, (id, index): (SourceId, usize), now: Instant) {
+        // The attempt has finished, so `index` may belong to another message by now.
         if self.sources[id].entries == 0 {
             return;
         }

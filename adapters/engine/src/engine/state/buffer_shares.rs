@@ -120,7 +120,7 @@ impl BufferShares {
         self.sites_over_quota = senders;
     }
 
-    /// Returns whether a sender may add nothing to the buffer or to the spool.
+    /// Returns whether a site had more than its share of the skipped rows at the last tick.
     pub(super) fn is_over_quota(&self, sender: Sender) -> bool {
         self.sites_over_quota.contains(&sender)
     }
@@ -169,7 +169,8 @@ impl BufferShares {
     pub(super) fn can_pass(&self, sender: Sender, size: usize, usage: Usage) -> bool {
         let free = (self.max.bytes / PASSED_DIVISOR).saturating_sub(self.passed.bytes);
         let free = free.min(self.free(usage).bytes);
-        let is_within_share = sender == sender.at_most_once()
+        let is_best_effort = sender == sender.at_most_once();
+        let is_within_share = is_best_effort
             || self.held_by(sender).bytes <= free.saturating_mul(SHARE_OF_FREE) + size;
         size <= free
             && is_within_share

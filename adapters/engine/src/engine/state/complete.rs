@@ -80,6 +80,7 @@ pub(crate) const fn action(outcome: &Outcome, at_most_once: bool) -> AckAction {
         | Outcome::Filtered
         | Outcome::DeadLettered(_) => AckAction::Acknowledge,
         Outcome::Refused(_) | Outcome::Expired => AckAction::Reject,
+        // The message may have arrived, so a redelivery could be a duplicate.
         Outcome::Indeterminate if at_most_once => AckAction::Acknowledge,
         Outcome::Unavailable | Outcome::Indeterminate | Outcome::Uncertain => AckAction::Requeue,
         Outcome::Dropped(cause) => match cause {
@@ -165,7 +166,10 @@ impl RouteCore {
     pub(super) fn time_out_calls(&mut self, now: Instant) {
         while let Some((id, cause)) = self.replies.pop_overdue(now) {
             let outcome = match cause {
+                // The call may have run, which ends a message that must not be sent twice.
                 _ if !self.entries[id.index].guarantee.resends() => Outcome::Indeterminate,
+                // The cause may be the message, its key or the destination, so the evidence
+                // decides.
                 TimeoutCause::SlowCall => Outcome::Uncertain,
                 // This is no evidence against the message, although the call may have run.
                 TimeoutCause::Overload => {
@@ -194,6 +198,7 @@ impl RouteCore {
         self.advance_clock(now);
         self.clock.sink_active(now);
         let entry = &self.entries[id.index];
+        // No sender waits for this reply, so only its status matters.
         if let Outcome::Reply(reply) = &outcome
             && entry.envelope.is_one_way
             && !self.settings.pass_through
@@ -240,6 +245,7 @@ impl RouteCore {
         now: Instant,
     ) {
         let class = classify(&outcome);
+        // `leave_sink` resets this.
         let was_alone = self.window.is_isolating();
         let Entry {
             key,
@@ -249,6 +255,7 @@ impl RouteCore {
         else {
             return;
         };
+        // An error is an answer too. `leave_sink` would record the call as unanswered.
         if matches!(class, OutcomeClass::Uncertain | OutcomeClass::Rejected(_)) {
             let id = DeliveryId { serial, index };
             self.replies.end(id, CallResult::Refused, now);
@@ -275,6 +282,7 @@ impl RouteCore {
                     self.evidence.record_denial(now);
                 }
                 let reason = reason();
+                // The fault was this message's, so the next one of its key need not wait.
                 self.keys.end_backoff(key);
                 self.reject(index, outcome, cause, reason.clone(), now);
                 // Rare rejections, as of one part of a split tick, do not make a route failing.
@@ -327,6 +335,7 @@ impl RouteCore {
             return;
         }
         for index in self.entries.select(is_abandoned) {
+            // An earlier interruption may have completed this message's deferred confirmation.
             if let Some(State::InFlight { serial, .. }) = self.entries.get(index).map(|e| e.state) {
                 self.interrupt(DeliveryId { serial, index }, now);
             }
@@ -401,6 +410,8 @@ impl RouteCore {
         if let Some(span) = entry.span.take() {
             span.end(&outcome, entry.attempts, entry.sent_at);
         }
+        // A spooled message was timed when its row was written, and `finish_request` times a
+        // request.
         if entry.row != Row::Written && !entry.is_request() {
             self.activity
                 .latency
@@ -499,6 +510,7 @@ impl RouteCore {
                 self.finish(index, Outcome::Unavailable, now);
             }
         }
+        // The reader has passed the rows that were in memory, and has to read them again.
         self.spool.restart(first_row..0);
         self.calls.rewind();
         if !reopen {

@@ -169,6 +169,7 @@ impl Evidence {
             let period = later.at..later.at + EVIDENCE_LASTS;
             failure.seq < later.seq && period.contains(&failure.sent_at)
         });
+        // A first failure may be chance, so the message always gets a second attempt.
         if !(failure.is_repeated && is_overtaken) {
             return None;
         }
@@ -211,6 +212,7 @@ impl Evidence {
         } else if key.isolated_failures < isolated_after || self.has_new_failing_key {
             return Duration::ZERO;
         }
+        // The limit keeps one success after a long outage from counting all of that outage.
         key.isolated_for += (now - key.counted_until).min(MAX_INTERVAL);
         key.counted_until = now;
         key.isolated_for

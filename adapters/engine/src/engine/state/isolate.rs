@@ -73,6 +73,7 @@ impl RouteCore {
                 firsts.push(first);
             }
         }
+        // Each retry of an unloaded message costs a read, so a few waiting keys keep theirs.
         if !self.shares.exceeds_waiting_share(waiting) {
             firsts.clear();
         }
@@ -167,6 +168,7 @@ impl RouteCore {
         let head_of_line = self.head_of_line();
         let mut oldest = Vec::new();
         for key in self.keys.table.values() {
+            // If no key has a subscriber, this is an outage, and all messages wait.
             if let Some(wait) = key.wait()
                 && wait.cause == WaitCause::NoSubscriber
                 && wait.others_had_consumers

@@ -286,12 +286,14 @@ impl Key {
     /// Drops what refers to messages that are gone, and advances the state.
     fn advance(&mut self, skipped: &VecDeque<u64>, now: Instant) {
         self.first_skipped = skipped.front().copied();
+        // The message that was chosen as the probe may have expired or been dropped since.
         if let Some(seq) = self.probe()
             && self.queue.get(seq).is_none()
             && skipped.binary_search(&seq).is_err()
         {
             self.set_probe(None);
         }
+        // A message in flight may still fail and return to the queue.
         if self.in_flight == 0 {
             let oldest = self.first_seq();
             self.overtaken
@@ -346,6 +348,7 @@ impl Key {
         let wait = self.wait()?;
         let first_skipped = self.first_skipped?;
         if self.is_stuck() {
+            // A message that was unloaded to make room is read only when its backoff has ended.
             let is_due = wait.unloaded.is_none() || wait.until <= now;
             return is_due.then_some((Some(wait.until), first_skipped));
         }

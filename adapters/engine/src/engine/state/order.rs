@@ -200,6 +200,8 @@ impl RouteCore {
                 }
             }
         }
+        // Even where nothing is resent, this success is evidence against an earlier message that
+        // has failed.
         let first = key.queue.front().map(|(_, first)| &self.entries[first]);
         let is_evidence = first.is_some_and(|first| first.has_failed_uncertainly);
         let has_overtaken = key.first_seq().is_some_and(|first| first < seq);

@@ -149,6 +149,7 @@ impl RouteCore {
                 .set(Some(Suspension::Disconnected), &mut self.sources);
         }
         let has_messages = |source: &Source| source.entries > 0 || !source.backlog.is_empty();
+        // A broker's consumer timeout runs only while the route holds one of its messages.
         if self.entries.is_empty() || !self.sources.iter().any(has_messages) {
             self.outage.stuck_since = None;
             return;

@@ -185,6 +185,7 @@ impl RouteCore {
         if has_retries && (limit > 0 || may_overdraw) {
             return Some(NextRead::Retries(limit.max(1)));
         }
+        // The buffer is full. A key that cannot continue without a row still gets one.
         if limit == 0 {
             let is_stuck = |id: &u64| keys.table.get(id).is_some_and(Key::is_stuck);
             let released = keys.needs_refill.iter().take(MAX_SEARCHED_KEYS);
@@ -274,6 +275,7 @@ impl RouteCore {
         entry.key = key;
         entry.row = if is_removed { Row::None } else { Row::Written };
         let wait = self.keys.table.get(&key).and_then(Key::wait);
+        // A row has no count of attempts, so the key has kept that while the message was on disk.
         if let Some(unloaded) = wait.and_then(|wait| wait.unloaded)
             && unloaded.seq == seq
         {

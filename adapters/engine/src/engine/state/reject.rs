@@ -41,6 +41,7 @@ impl RouteCore {
         let entry = &self.entries[index];
         let gets_dead_letter = match entry.guarantee {
             Guarantee::AtLeastOnce | Guarantee::UntilSent | Guarantee::AtMostOnce => true,
+            // Its sender accepts a loss, so the rejection is only counted.
             Guarantee::BestEffort => false,
             Guarantee::Request => {
                 let requests = self.settings.requests;

@@ -191,6 +191,7 @@ impl RouteCore {
     /// Holds an entry until `until`, or replaces the entry that its topic holds.
     fn hold(&mut self, topic: u128, index: usize, until: Instant, now: Instant) {
         let replaced = self.reports.take_held(topic, &self.entries);
+        // The replacement keeps the old wait. Otherwise a busy topic would never be released.
         let until = replaced.map_or(until, |(until, _)| until);
         let state = self.reports.topics.entry(topic).or_default();
         state.held = Some((until, index));
@@ -205,6 +206,7 @@ impl RouteCore {
             self.suppress(replaced, now);
         }
         let entry = &self.entries[index];
+        // A held message must not use up its source's window for a whole interval.
         if !entry.guarantee.is_kept() {
             if entry.source.is_some() {
                 self.acknowledge(index, AckAction::Acknowledge, Outcome::Accepted, now);
@@ -236,6 +238,7 @@ impl RouteCore {
         let state = self.reports.topics.entry(topic).or_default();
         let entry = &mut self.entries[index];
         let value = entry.envelope.sample().and_then(|sample| sample.value);
+        // The value has changed back during the interval.
         if value.is_some() && value == state.value {
             return self.suppress(index, now);
         }

@@ -56,6 +56,7 @@ impl RouteCore {
             && !entry.guarantee.resends();
         if is_lost || entry.is_ended_by(class, self.controls.shutdown, &self.settings) {
             let is_request = entry.is_request();
+            // A request does not wait, so its missing responder would not show in the status.
             if is_request && class == OutcomeClass::NoSubscriber {
                 let rates = &mut self.activity.rates;
                 rates.record_failure(Step::Destination, reason.clone(), now);
@@ -170,6 +171,7 @@ impl RouteCore {
             Some(Fault::Key) => {
                 let evidence = "the topic has failed for ten minutes while others were accepted";
                 let reason = reason.map_text(|text| format!("{text} ({evidence})"));
+                // The key is treated like a denied topic, which may cost the connection too.
                 self.evidence.record_denial(now);
                 self.keys.end_backoff(key);
                 self.reject(index, outcome, cause, reason, now);
@@ -239,6 +241,7 @@ impl RouteCore {
             .as_ref()
             .map_or(WaitCause::ConnectionLost, |(cause, _)| *cause);
         self.counters.retries[cause.retry_cause() as usize] += 1;
+        // Without a wait, the message is sent again as soon as its key has nothing in flight.
         let Some((cause, reason)) = wait else {
             return;
         };

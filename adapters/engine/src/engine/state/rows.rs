@@ -138,6 +138,7 @@ impl RouteCore {
                 Arc::make_mut(&mut entry.envelope).source_kind = SourceKind::Live;
             }
         }
+        // This message stays in memory, so the reader must not load its row as a second one.
         if entry.state != State::Spilling {
             self.spool.add_copy(entry.seq);
         }
@@ -148,6 +149,7 @@ impl RouteCore {
     /// Writes the rows of live messages again once a subscriber has left them unacknowledged, so
     /// that they wait for one after a restart too.
     pub(super) fn keep_unacknowledged(&mut self, now: Instant) {
+        // Only a listener has subscribers of its own. A broker has taken over the message.
         if self.sink.has_consumers.is_none() {
             return;
         }
@@ -193,6 +195,7 @@ impl RouteCore {
         if may_use && self.calls.can_remove(&self.entries) {
             let rows = std::mem::take(&mut self.calls.finished);
             self.calls.removing = Some(rows.clone());
+            // A removal that was already running did not include the rows of the page.
             if let Reading::Removing { has_started, .. } = &mut self.calls.reading {
                 *has_started = true;
             }
@@ -280,6 +283,7 @@ impl RouteCore {
                 continue;
             }
             self.entries[index].record(SpanEvent::Spooled);
+            // This comes first, because `acknowledge` times only a message without a row.
             self.acknowledge(index, AckAction::Acknowledge, Outcome::Stored, now);
             self.entries[index].row = Row::Written;
             self.dead_letters.set_spooled(seq);
@@ -318,6 +322,7 @@ impl RouteCore {
         } else {
             self.shares.can_pass(entry.sender, entry.size, usage)
         };
+        // The row is synced, so a message that cannot be queued now is simply read later.
         if is_behind_rows || is_skipped || !is_kept || !has_room || !self.is_delivering() {
             self.spool.leave_arrival();
             return self.unload(index);

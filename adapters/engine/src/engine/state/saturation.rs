@@ -67,6 +67,7 @@ impl WindowUse {
             self.full_samples = self.full_samples.saturating_sub(1);
             self.samples_below_peak += 1;
         }
+        // The peak may be from a burst, or from a connection that had a larger window.
         if self.samples_below_peak == FORGET_AFTER {
             *self = Self {
                 known_full: self.known_full,

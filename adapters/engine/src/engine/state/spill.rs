@@ -1,7 +1,7 @@
 //! Requests the rows of the messages that the [`SpoolPolicy`](super::SpoolPolicy) sends to disk.
 //!
 //! After a crash, the spool is sent before anything that a source redelivers. To keep the order, a
-//! message therefore never gets a row before the earlier ones of its key.
+//! message therefore gets no row before the earlier ones of its key, except at a shutdown.
 
 use std::collections::BTreeSet;
 
@@ -98,6 +98,7 @@ impl RouteCore {
             SpoolReason::Late => self.request_rows_before(index),
             SpoolReason::BlocksOthers => {
                 let waiting = self.keys.get_or_add(key, &self.entries, &self.window);
+                // The flag saves a scan of all entries for each further message of the key.
                 if !std::mem::replace(&mut waiting.has_rows, true) {
                     self.request_rows(|entry| entry.key == key);
                 }

@@ -43,7 +43,7 @@ pub(super) enum SpoolReason {
 #[derive(Debug)]
 pub(super) struct SpoolPolicy {
     plan: SpoolPlan,
-    /// Whether the store is durable.
+    /// Whether the route may use the spool. It may not with a store in memory, or with a timer.
     can_spool: bool,
     behind: Option<Behind>,
 }

@@ -267,6 +267,7 @@ impl Snapshot<'_> {
             return Some(Status::new(Blocked, reason, self.oldest));
         }
         let lag = self.activity.lag()?;
+        // A lag is a stall only if it lasts while the route has nothing to do.
         if lag.reported_at < lag.since + LAG_STALL
             || self.is_busy(lag.reported_at)
             || self.controls.is_retiring

@@ -99,6 +99,7 @@ impl RouteCore {
                     .iter()
                     .any(|(_, entry)| entry.deadline().is_some());
         }
+        // From the mildest way of making room to the harshest: spool, unload, drop, dead-letter.
         self.spool_waiting(now);
         self.keep_unacknowledged(now);
         self.unload_waiting(now);
@@ -113,6 +114,7 @@ impl RouteCore {
         if now <= self.clock.updated_at {
             return;
         }
+        // A sink without work is not stalled.
         if self.is_sink_idle() {
             self.clock.active_at = now;
         }
