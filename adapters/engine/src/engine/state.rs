@@ -38,11 +38,11 @@
 //! # Terms
 //!
 //! - An *entry* is a message in memory, and a *row* is its copy in the spool.
-//! - A *key* is an ordering key, usually the topic. A *sender* is a site (a gateway that has linked
-//!   to this one), a client or a broker. A key's messages are always sent in order, and a sender's
-//!   unless one of its keys waits.
-//! - *The backlog* is the messages that are only on disk. *A source's backlog* is the messages that
-//!   it has offered, and that the route has not admitted.
+//! - A *key* is an ordering key: usually the topic, together with the site if there is one. A
+//!   *site* is a gateway that has linked to this one. A *sender* is a site, a client or a broker.
+//!   A key's messages are always sent in order, and a sender's unless one of its keys waits.
+//! - *The backlog* is the messages that are only on disk. *A source's backlog* is its *pending*
+//!   messages: those that it has offered, and that the route has not admitted.
 //! - A new message *passes* the backlog if it is sent first, because no row has its key or its
 //!   sender. For a best-effort message, only the key counts.
 //! - A *skipped* row stays on disk while its key waits, and the spool's reader continues behind it.

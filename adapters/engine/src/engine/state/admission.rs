@@ -8,7 +8,7 @@ use super::controls::{Controls, Phase};
 use super::sender::key_of;
 use super::spool::{Backlog, Spool};
 use super::spool_policy::{
-    KeyOnDisk, NewMessage, SPOOL_AFTER, SpoolLevel, SpoolPolicy, SpoolReason,
+    KeyIsolation, NewMessage, SPOOL_AFTER, SpoolLevel, SpoolPolicy, SpoolReason,
 };
 use super::{ENTRY_OVERHEAD, PendingMessage, SourceOptions};
 use crate::engine::guarantee::Guarantee;
@@ -25,7 +25,8 @@ pub(super) enum Admission {
     Queue,
     /// Write it to the spool.
     Spill(SpoolReason),
-    /// Queue it ahead of the messages on disk, without a row.
+    /// Queue it ahead of the messages on disk, without a row. This is only for a best-effort
+    /// message. Others are written first, and may pass in `place_arrival`.
     PassBacklog,
     /// Finish it at once.
     Finish(Outcome),
@@ -40,7 +41,7 @@ const REFUSE: Admission = Admission::Finish(Outcome::Refused(Refusal::QueueFull)
 pub(super) struct AdmissionCheck<'a> {
     pub(super) message: &'a PendingMessage,
     pub(super) options: SourceOptions,
-    pub(super) key: KeyOnDisk,
+    pub(super) key: KeyIsolation,
     /// Whether the message's sender has used up its share of the buffer.
     pub(super) exceeds_share: bool,
     /// Whether the message is a timer's tick whose predecessor is still at the destination.
@@ -57,7 +58,7 @@ pub(super) struct AdmissionCheck<'a> {
     /// Whether the route takes no messages until an operator acts.
     pub(super) is_stopped: bool,
     /// Whether a source has a one-way message waiting that is not best-effort.
-    pub(super) has_reliable_backlog: bool,
+    pub(super) has_reliable_pending: bool,
     pub(super) open_requests: usize,
     pub(super) pending_dead_letters: usize,
     pub(super) now: Instant,
@@ -132,7 +133,7 @@ impl AdmissionCheck<'_> {
     }
 
     /// Decides on a message whose sender accepts a loss. Where the route spools by default, it goes
-    /// to disk only behind a row of its key.
+    /// to disk only behind a row of its key, or if its key holds up others.
     fn admit_best_effort(&self) -> Admission {
         if !self.settings.spool.lets_pass(Guarantee::BestEffort) {
             return self.admit_at_most_once();
@@ -146,7 +147,7 @@ impl AdmissionCheck<'_> {
         match self.spill_for(reason) {
             Some(admission) => admission,
             None if self.can_queue() => Admission::Queue,
-            None => self.pass_backlog(),
+            None => self.pass_wait_or_drop(),
         }
     }
 
@@ -154,7 +155,7 @@ impl AdmissionCheck<'_> {
     fn admit_request(&self) -> Admission {
         if self.is_held_back() {
             // It must not keep the one-way messages behind it from the spool.
-            let is_in_the_way = self.settings.spool.while_stopped && self.has_reliable_backlog;
+            let is_in_the_way = self.settings.spool.while_stopped && self.has_reliable_pending;
             return if is_in_the_way {
                 REFUSE
             } else {
@@ -230,13 +231,13 @@ impl AdmissionCheck<'_> {
 
     /// Decides on a best-effort message that cannot be queued, on a route that spools the others.
     /// It passes a backlog. Otherwise it waits, unless that would keep the others from the spool.
-    fn pass_backlog(&self) -> Admission {
+    fn pass_wait_or_drop(&self) -> Admission {
         let envelope = &self.message.envelope;
         let has_rows = self.backlog.messages() > 0 || !self.spool.is_drained();
         let is_running = self.is_connected && !self.is_stopped;
         // The messages behind a part are still in the splitter, and may need the spool.
         let is_in_the_way =
-            self.has_reliable_backlog || (envelope.is_part && (has_rows || !is_running));
+            self.has_reliable_pending || (envelope.is_part && (has_rows || !is_running));
         let sender = self.message.sender.at_most_once();
         if (is_in_the_way || has_rows) && self.shares.can_pass(sender, self.size(), self.usage) {
             return Admission::PassBacklog;

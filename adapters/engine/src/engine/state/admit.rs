@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::admission::{Admission, AdmissionCheck};
 use super::sender::key_of;
-use super::spool_policy::{KeyOnDisk, SpoolReason};
+use super::spool_policy::{KeyIsolation, SpoolReason};
 use super::{
     Entry, OutcomeClass, PendingMessage, RouteCore, Row, SourceId, SourceOptions, State, classify,
 };
@@ -216,7 +216,7 @@ impl RouteCore {
         let check = AdmissionCheck {
             message,
             options,
-            key: self.key_on_disk(message),
+            key: self.key_isolation(message),
             exceeds_share: self.shares.exceeds_share(message.sender, usage),
             follows_open_tick: self.overdue_ticks.has_predecessor_of(&message.envelope)
                 && settings.is_tick(&message.envelope),
@@ -229,7 +229,7 @@ impl RouteCore {
             usage,
             is_connected: self.is_connected(),
             is_stopped: self.is_stopped(),
-            has_reliable_backlog: self.sources.has_reliable_backlog(),
+            has_reliable_pending: self.sources.has_reliable_pending(),
             open_requests: self.open_requests.messages,
             pending_dead_letters: self.dead_letters.len(),
             now,
@@ -237,19 +237,19 @@ impl RouteCore {
         check.decide()
     }
 
-    fn key_on_disk(&self, message: &PendingMessage) -> KeyOnDisk {
+    fn key_isolation(&self, message: &PendingMessage) -> KeyIsolation {
         // The table is usually empty, which saves hashing the key.
         if self.keys.table.is_empty() {
-            return KeyOnDisk::No;
+            return KeyIsolation::None;
         }
         let key = self
             .keys
             .table
             .get(&key_of(&message.envelope, &self.settings));
         match key.filter(|key| key.blocks_others() || key.first_skipped().is_some()) {
-            None => KeyOnDisk::No,
-            Some(key) if self.head_of_line().may_spool(key) => KeyOnDisk::WithRoom,
-            Some(_) => KeyOnDisk::Full,
+            None => KeyIsolation::None,
+            Some(key) if self.head_of_line().may_spool(key) => KeyIsolation::WithRoom,
+            Some(_) => KeyIsolation::Full,
         }
     }
 
@@ -290,7 +290,7 @@ impl RouteCore {
         let index = self.insert(message, Some(id), self.spool.next_seq(), now);
         // The message has used a sequence number, for which the reader must expect no row.
         if !matches!(admission, Admission::Spill(_)) {
-            self.spool.bypass();
+            self.spool.use_number_without_row();
         }
         match (admission, verdict) {
             (Admission::Finish(outcome), _) => self.finish(index, outcome, now),
@@ -366,7 +366,7 @@ impl RouteCore {
         }
         let id = self.sources.add(SourceOptions::default());
         let index = self.insert(message, Some(id), self.spool.next_seq(), now);
-        self.spool.bypass();
+        self.spool.use_number_without_row();
         let entry = &mut self.entries[index];
         // Inverting the key separates requests from the one-way messages of their topic. A sink
         // that has one message per key in flight would still send them one at a time.

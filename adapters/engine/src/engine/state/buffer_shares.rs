@@ -5,7 +5,8 @@ use rustc_hash::FxHashMap;
 use super::sender::Sender;
 use crate::engine::settings::{Overflow, RouteSettings};
 
-/// A sender may hold this many times the room that is still free.
+/// A sender may hold this many times the room that is still free. The same factor divides the
+/// spool's skipped rows.
 pub(super) const SHARE_OF_FREE: usize = 3;
 /// The messages that pass the backlog may take half of the buffer.
 const PASSED_DIVISOR: usize = 2;
@@ -26,12 +27,13 @@ const WAITING_DIVISOR: usize = 4;
 /// | the first messages of waiting keys | a quarter, beyond which they wait on disk |
 ///
 /// A sender's share follows from the free room, so it needs no count of the senders, and always
-/// leaves some room for a new one. A broker has no share, because it carries many senders.
+/// leaves some room for a new one. A broker has no share, because it carries many senders. Neither
+/// has the only client of a route that does not spool, nor any sender with `drop-oldest`.
 #[derive(Debug, Default)]
 pub(crate) struct BufferShares {
     max: Amount,
     /// A lower limit on the slots, set under memory pressure.
-    memory_limit: Option<usize>,
+    slots_under_pressure: Option<usize>,
     spools_late: bool,
     drops_oldest: bool,
     /// The entries of each [counted](Sender::is_counted) sender that has any.
@@ -81,7 +83,7 @@ impl BufferShares {
     }
 
     pub(crate) const fn set_memory_limit(&mut self, messages: Option<usize>) {
-        self.memory_limit = messages;
+        self.slots_under_pressure = messages;
     }
 
     /// Counts a message that enters memory.
@@ -127,7 +129,7 @@ impl BufferShares {
 
     /// Returns how many messages fit into an empty buffer.
     pub(super) fn slots(&self) -> usize {
-        let limit = self.memory_limit.unwrap_or(usize::MAX);
+        let limit = self.slots_under_pressure.unwrap_or(usize::MAX);
         self.max.messages.min(limit)
     }
 
@@ -169,12 +171,11 @@ impl BufferShares {
     pub(super) fn can_pass(&self, sender: Sender, size: usize, usage: Usage) -> bool {
         let free = (self.max.bytes / PASSED_DIVISOR).saturating_sub(self.passed.bytes);
         let free = free.min(self.free(usage).bytes);
-        let is_best_effort = sender == sender.at_most_once();
-        let is_within_share = is_best_effort
+        let is_within_share = sender.is_at_most_once()
             || self.held_by(sender).bytes <= free.saturating_mul(SHARE_OF_FREE) + size;
         size <= free
             && is_within_share
-            && self.passed.messages < self.memory_limit.unwrap_or(usize::MAX)
+            && self.passed.messages < self.slots_under_pressure.unwrap_or(usize::MAX)
     }
 
     /// Returns the bytes that the backlog may still take.

@@ -510,7 +510,7 @@ impl RouteCore {
                 self.finish(index, Outcome::Unavailable, now);
             }
         }
-        // The reader has passed the rows that were in memory, and has to read them again.
+        // The reader is beyond the rows that were in memory, and has to read them again.
         self.spool.restart(first_row..0);
         self.calls.rewind();
         if !reopen {

@@ -37,7 +37,8 @@ impl RouteCore {
     }
 
     /// Drops the spooled messages of waiting keys from memory. Each key keeps its first message,
-    /// which is retried, unless those would take the room of the other keys.
+    /// which is retried, unless those would take the room of the other keys. Then updates which
+    /// senders have more than their share of the skipped rows.
     pub(super) fn unload_waiting(&mut self, now: Instant) {
         let head_of_line = self.head_of_line();
         let mut unloaded = Vec::new();

@@ -137,7 +137,7 @@ impl Page {
             Selection::Unread(range) => {
                 range.end = last.map_or(range.end, |last| last + 1);
                 // These messages are in memory, skipped or finished already.
-                rows.retain(|row| !spool.has_passed(row.seq));
+                rows.retain(|row| !spool.is_ignored(row.seq));
             }
             Selection::Skipped(seqs) => {
                 seqs.retain(|(seq, _)| last.is_none_or(|last| *seq <= last));

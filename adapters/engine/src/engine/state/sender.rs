@@ -83,6 +83,11 @@ impl Sender {
         Self(self.0 | AT_MOST_ONCE)
     }
 
+    /// Returns whether this is such a [second identity](Self::at_most_once).
+    pub(super) const fn is_at_most_once(self) -> bool {
+        self.0 & AT_MOST_ONCE != 0
+    }
+
     /// Undoes [`at_most_once`](Self::at_most_once).
     pub(super) const fn reliable(self) -> Self {
         Self(self.0 & !AT_MOST_ONCE)
@@ -140,6 +145,7 @@ pub(super) fn key_of(envelope: &Envelope, settings: &RouteSettings) -> u64 {
         return FxBuildHasher.hash_one((key, envelope.part_position));
     }
     match envelope.peer_name() {
+        // Sites often use the same topics, and one must not hold up those of another.
         Some(site) if own_key.is_none() || settings.has_keys_per_peer => {
             FxBuildHasher.hash_one((site, key))
         }

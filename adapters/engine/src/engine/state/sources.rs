@@ -98,7 +98,7 @@ impl Sources {
     }
 
     /// Returns whether a backlog has a one-way message that is not at-most-once.
-    pub(super) const fn has_reliable_backlog(&self) -> bool {
+    pub(super) const fn has_reliable_pending(&self) -> bool {
         self.reliable > 0
     }
 

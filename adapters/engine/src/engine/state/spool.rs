@@ -4,13 +4,13 @@
 //! ```text
 //!  ... 41 42 43 | 44 45 46 47 | 48 49    | 50
 //!  read, or     | unread, or  | arriving | next_seq
-//!  skipped      | passed      |
+//!  skipped      | ignored     |
 //!               ^ cursor      ^ unread_end
 //! ```
 //!
 //! A *row* is a message's record in the spool. A message is *arriving* from its admission until its
-//! row is written. Two kinds of rows are out of line: the reader ignores a *passed* one, and a
-//! *skipped* one stays on disk until its ordering key asks for it.
+//! row is written. Two kinds of rows are out of line: the message of an *ignored* one has been in
+//! memory all along, and a *skipped* one stays on disk until its ordering key asks for it.
 //!
 //! [`spool_policy`](super::spool_policy) decides when a message is written, and
 //! [`rows`](super::rows) calls the store.
@@ -33,7 +33,7 @@ use super::sender::Sender;
 /// The most messages that wait to be written.
 const MAX_ARRIVING: usize = 1024;
 /// The most rows that the reader has to ignore.
-const MAX_PASSED: usize = 1 << 17;
+const MAX_IGNORED: usize = 1 << 17;
 
 /// The limits of what a [`Spool`] remembers.
 #[derive(Debug, Clone, Copy, Default)]
@@ -85,7 +85,7 @@ pub(super) struct Spool {
     arriving_bytes: usize,
     /// The number of arriving messages of each key.
     arriving_keys: FxHashMap<u64, usize>,
-    passed: BTreeSet<u64>,
+    ignored: BTreeSet<u64>,
     skipped: FxHashMap<u64, SkippedRows>,
     skipped_rows: usize,
 }
@@ -112,7 +112,7 @@ impl Spool {
             arriving: VecDeque::new(),
             arriving_bytes: 0,
             arriving_keys: FxHashMap::default(),
-            passed: BTreeSet::new(),
+            ignored: BTreeSet::new(),
             skipped: FxHashMap::default(),
             skipped_rows: 0,
         }
@@ -144,7 +144,7 @@ impl Spool {
     }
 
     /// Uses up the next number for a message that is not written.
-    pub(super) const fn bypass(&mut self) {
+    pub(super) const fn use_number_without_row(&mut self) {
         if self.is_drained() {
             self.cursor += 1;
         }
@@ -163,7 +163,7 @@ impl Spool {
     /// Records that a message in memory gets a row, which the reader must not load.
     pub(super) fn add_copy(&mut self, seq: u64) {
         if self.is_ahead(seq) {
-            self.passed.insert(seq);
+            self.ignored.insert(seq);
         }
     }
 
@@ -195,7 +195,7 @@ impl Spool {
             Position::Next
         } else if self.may_be_unread(arrival.key)
             || arrival.sender.is_some_and(has_sender)
-            || self.passed.len() >= MAX_PASSED
+            || self.ignored.len() >= MAX_IGNORED
         {
             Position::Behind
         } else {
@@ -246,8 +246,8 @@ impl Spool {
     }
 
     /// Returns whether the reader has to ignore a row.
-    pub(super) fn has_passed(&self, seq: u64) -> bool {
-        self.passed.contains(&seq)
+    pub(super) fn is_ignored(&self, seq: u64) -> bool {
+        self.ignored.contains(&seq)
     }
 
     /// Moves the cursor to `end`, and further if no row is left to the reader.
@@ -257,16 +257,16 @@ impl Spool {
             let first = self.arriving.front();
             self.cursor = first.map_or(self.next_seq, |arrival| arrival.seq);
         }
-        if self.passed.first().is_some_and(|seq| *seq < self.cursor) {
-            self.passed = self.passed.split_off(&self.cursor);
+        if self.ignored.first().is_some_and(|seq| *seq < self.cursor) {
+            self.ignored = self.ignored.split_off(&self.cursor);
         }
     }
 
     /// Forgets rows that no read can return any more.
     pub(super) fn forget_rows(&mut self, seqs: &[u64]) {
-        if !self.passed.is_empty() {
+        if !self.ignored.is_empty() {
             for seq in seqs {
-                self.passed.remove(seq);
+                self.ignored.remove(seq);
             }
         }
     }
@@ -305,7 +305,7 @@ impl Spool {
         }
     }
 
-    /// Leaves a row on disk until its key asks for it. The reader must have reached or passed it.
+    /// Leaves a row on disk until its key asks for it. The reader must not read it again.
     pub(super) fn skip(&mut self, key: u64, sender: Sender, seq: u64) {
         let rows = self.skipped.entry(key).or_insert_with(|| SkippedRows {
             seqs: VecDeque::with_capacity(1),

@@ -63,14 +63,15 @@ pub(super) struct NewMessage {
     pub(super) spools_late: bool,
     /// Whether it can be queued, and the destination is connected.
     pub(super) can_be_sent: bool,
-    pub(super) key: KeyOnDisk,
+    pub(super) key: KeyIsolation,
 }
 
-/// Whether earlier messages of an ordering key went to the spool because the key waits.
+/// Whether earlier messages of an ordering key went to the spool because the key waits. A key that
+/// is not isolated in this way may still have rows in the backlog.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) enum KeyOnDisk {
+pub(super) enum KeyIsolation {
     #[default]
-    No,
+    None,
     /// They did, and the spool may take more.
     WithRoom,
     /// They did, and have used up the [look-ahead](super::head_of_line::HeadOfLine).
@@ -159,22 +160,22 @@ impl SpoolPolicy {
     pub(super) fn on_arrival(&self, message: NewMessage, now: Instant) -> Option<SpoolReason> {
         let is_late = !message.can_be_sent
             || self.is_behind(now)
-            || message.key != KeyOnDisk::No
+            || message.key != KeyIsolation::None
             || self.plan.when == Spooling::Always;
         if message.spools_late && is_late {
             return Some(SpoolReason::Late);
         }
-        (message.key == KeyOnDisk::WithRoom).then_some(SpoolReason::BlocksOthers)
+        (message.key == KeyIsolation::WithRoom).then_some(SpoolReason::BlocksOthers)
     }
 
     /// Applies the rule to a message in memory, and returns whether it is written.
     pub(super) fn needs_row(&self, message: UnspooledMessage, now: Instant) -> bool {
         let source_asks = message.when_slow == WhenSlow::Spool && message.blocks_source;
-        let must_not_wait = self.plans_to_spool(message.when_slow)
+        let spools_late = self.plans_to_spool(message.when_slow)
             || (self.can_spool && (source_asks || message.is_lost_at_exit));
         // A source with a full window sends nothing, so no arrival would write these messages.
         let is_late = !message.is_connected || self.is_behind(now) || message.age >= SPOOL_AFTER;
-        (must_not_wait && is_late) || (self.can_spool && message.blocks_others)
+        (spools_late && is_late) || (self.can_spool && message.blocks_others)
     }
 
     pub(super) fn is_behind(&self, now: Instant) -> bool {
@@ -215,7 +216,7 @@ mod tests {
     const PROMPT: NewMessage = NewMessage {
         spools_late: true,
         can_be_sent: true,
-        key: KeyOnDisk::No,
+        key: KeyIsolation::None,
     };
 
     const fn delay(undelivered: usize, millis: u64, full_windows: usize) -> Delay {

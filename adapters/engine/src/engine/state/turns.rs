@@ -83,7 +83,7 @@ impl Turns {
         turn = turn.max(*last);
         *last = turn;
         // The later messages of a sender wait for this one, unless only their keys order them.
-        if turn > own_turn && entry.sender != entry.sender.at_most_once() {
+        if turn > own_turn && !entry.sender.is_at_most_once() {
             marks.insert(entry.sender.id(), turn);
         }
         turn

@@ -64,7 +64,7 @@ impl Model {
             });
             Place::Arriving
         } else {
-            self.spool.bypass();
+            self.spool.use_number_without_row();
             Place::Unwritten
         };
         self.messages.insert(seq, Message { key, sender, place });
@@ -105,7 +105,7 @@ impl Model {
         let rows = rows.filter(|(_, message)| message.place != Place::Unwritten);
         let mut rows = Vec::from_iter(rows.map(|(seq, _)| *seq).take(3));
         let end = rows.last().map_or(range.end, |last| last + 1);
-        rows.retain(|seq| !self.spool.has_passed(*seq));
+        rows.retain(|seq| !self.spool.is_ignored(*seq));
         self.spool.advance(end);
         for seq in rows {
             assert_eq!(self.at(Place::Unread).next().unwrap().0, seq);
