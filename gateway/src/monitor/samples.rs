@@ -107,6 +107,14 @@ impl Monitor {
         self.ledger.lock().total
     }
 
+    /// Returns the number of messages that were lost unexpectedly since the last sample. No sample
+    /// is taken during a shutdown, so this covers all of it.
+    pub(crate) fn take_final_losses(&self, state: &GatewayState) -> u64 {
+        let losses = self.ledger.lock().sample(state);
+        let unexpected = losses.iter().filter(|loss| !loss.cause.is_expected());
+        unexpected.map(|loss| loss.messages).sum()
+    }
+
     /// Returns the largest backlog and the losses of a route in the last `samples`.
     pub(super) fn route_impact(&self, route: &RouteId, samples: u64) -> Impact {
         let routes = self.routes.lock();

@@ -81,7 +81,7 @@ async fn drain(
         let stop = Stop {
             at: timestamp(),
             has_failed: gateway.failed.is_cancelled(),
-            lost: report.lost,
+            lost: gateway.state.monitor().take_final_losses(&gateway.state),
         };
         let recorded = gateway.state.past().record_stop(stop);
         abort.run_until_cancelled(recorded).await;

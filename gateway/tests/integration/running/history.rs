@@ -185,6 +185,27 @@ fn copies_that_a_stalled_subscriber_misses_are_counted_once() {
 }
 
 #[test]
+fn messages_that_expire_during_a_shutdown_are_in_the_history() {
+    let rest = "delivery = 'at-most-once'\ntimeout = '2s'";
+    let late = route("late", "broker = 'cloud'", rest);
+    let mut gateway = BlockingGateway::run(&[MQTT, DOWN, &late].concat());
+    let mut sender = gateway.client("sender");
+    publish(&mut sender, "late", b"", 5);
+    wait_until(|| gateway.get("routes/late")["received"] == 5);
+    drop(sender);
+    gateway.stop();
+    gateway.start();
+
+    // On a slow machine, they may have expired before the shutdown.
+    let status = gateway.get("status");
+    let alarms = items(&status["recent_alarms"]);
+    let dropped = alarms.filter(|past| past["alarm"]["code"] == "messages_dropped");
+    let before: u64 = dropped.map(|past| past["lost"].as_u64().unwrap()).sum();
+    let at_stop = status["recent_starts"][0]["lost_at_stop"].as_u64().unwrap();
+    assert_eq!(before + at_stop, 5, "{status}");
+}
+
+#[test]
 fn outage_and_starts_are_listed_after_a_stop_and_a_kill() {
     let from_cloud = "[[route]]\nname = 'down'\nfrom = { broker = 'cloud', topic = 'c' }
         to.listener = 'mqtt'\n";
