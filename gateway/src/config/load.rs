@@ -15,6 +15,7 @@ use weida_engine::report;
 #[cfg(feature = "cluster")]
 use super::cluster_table;
 use super::last_run::{ARRAYS, TABLES};
+use super::service::{SYSTEM_FILE, is_service_file};
 use super::settings::Settings;
 use super::{
     Config, GatewayTable, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits,
@@ -452,6 +453,12 @@ fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
     });
     if let Err(error) = read {
         let help = match error.kind() {
+            io::ErrorKind::NotFound
+                if is_service_file(SYSTEM_FILE.as_ref()) && !is_service_file(path) =>
+            {
+                "name another file with `--config FILE`, or run `weida-gateway init` to create it. \
+                 To set up the service, add `--config /etc/weida-gateway/gateway.toml` to that command"
+            }
             io::ErrorKind::NotFound => {
                 "run `weida-gateway init` to create it, or name another file with `--config FILE`"
             }
