@@ -45,7 +45,8 @@ pub enum PreviousRun {
     Stopped,
     /// It stopped because a part of it failed.
     Failed,
-    /// It did not record its end: it was killed, it crashed or its machine did.
+    /// It did not record its end: it was killed, it crashed or its machine did. A backup that was
+    /// taken while it ran has no such record either.
     Crashed,
 }
 
@@ -140,7 +141,8 @@ impl StartRecord {
             PreviousRun::Stopped => "started after an orderly stop",
             PreviousRun::Failed => "started after a failure had stopped the previous run",
             PreviousRun::Crashed => {
-                "started after a crash, a kill or a power cut: the previous run did not stop in order"
+                "started after a crash, a kill or a power cut (the previous run did not stop in \
+                 order), or from a restored backup"
             }
         };
         let new_folder = self.new_folder.as_ref();
