@@ -30,7 +30,7 @@ use weida_engine::adapter::{
 use weida_engine::engine::{Overflow, SpoolContents};
 use weida_engine::metrics::MetricsScope;
 use weida_engine::{
-    BoxFuture, Completer, ComponentContext, Outcome, RouteId, RouteTable, Untrusted,
+    BoxFuture, Completer, ComponentContext, Outcome, Reason, RouteId, RouteTable, Untrusted,
 };
 
 use self::admin::QueueMetrics;
@@ -633,20 +633,23 @@ impl ActiveQueues {
                     lease.queue.stats().overflowed,
                 )
             };
-            let path = &lease.store.path;
-            let site = lease.consumers.lock().site;
-            // The remedy for a site's queue is a command that takes the site's name.
-            let (subject, place) = match site {
-                Some(key) if kind == IncidentKind::SiteQueueFull => {
-                    (sites.name(&key).into(), format!(" at {path}"))
-                }
-                Some(_) | None => (Arc::clone(path), String::new()),
-            };
+            let text = format!("{cause}, so its oldest messages become dead letters");
+            let mut message = Reason::from(text);
+            // The alarm's subject is the queue, but the command takes the site's name.
+            if let Some(key) = lease.consumers.lock().site
+                && kind == IncidentKind::SiteQueueFull
+            {
+                message = message.with_remedy(format!(
+                    "Bring the site back and replay its dead letters, or run `weida-gateway sites \
+                     remove {}`. To keep more, raise `to.max_bytes`, `to.max_messages` or \
+                     `store.max_bytes`.",
+                    sites.name(&key)
+                ));
+            }
             Incident {
                 kind,
-                subject,
-                message: format!("{cause}{place}, so its oldest messages become dead letters")
-                    .into(),
+                subject: Arc::clone(&lease.store.path),
+                message,
                 count,
             }
         });

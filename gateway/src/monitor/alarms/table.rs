@@ -284,7 +284,7 @@ alarms! {
         "The full queue of an [absent or stalled site](../guides/sites.md#add-more-sites) has \
          dead-lettered its oldest messages.",
         "Bring the site back and replay its dead letters, or run `weida-gateway sites remove \
-         {route}`. To keep more, raise `to.max_bytes`, `to.max_messages` or `store.max_bytes`.",
+         NAME`. To keep more, raise `to.max_bytes`, `to.max_messages` or `store.max_bytes`.",
     )
     .lasting(10 * 60),
     SiteFilterMismatch = warning(
