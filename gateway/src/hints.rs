@@ -77,7 +77,7 @@ pub(crate) fn sudo_prefix() -> &'static str {
 }
 
 /// Adds the options of this process's gateway to each command in `text`. Under `bridge`, it also
-/// replaces each key of a configuration file with its flag, or else points to `--print`.
+/// replaces each unambiguous key of a configuration file with its flag, or points to `--print`.
 pub(crate) fn complete(text: &str) -> Cow<'_, str> {
     CURRENT.read().complete(text)
 }

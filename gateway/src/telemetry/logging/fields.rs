@@ -21,11 +21,11 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
         let mut visitor = RemedyVisitor(DefaultVisitor::new(Writer::new(&mut text), true));
         fields.record(&mut visitor);
         visitor.0.finish()?;
-        out.write_str(&escape(&hints::complete(&text)))
+        out.write_str(&escape(&text))
     }
 }
 
-/// Passes the field `remedy` through [`hints::remedy`].
+/// Passes the field `remedy` through [`hints::remedy`], and the others through [`hints::complete`].
 struct RemedyVisitor<'a>(DefaultVisitor<'a>);
 
 impl Visit for RemedyVisitor<'_> {
@@ -33,16 +33,14 @@ impl Visit for RemedyVisitor<'_> {
         if field.name() == "remedy" {
             self.0.record_str(field, &hints::remedy(value));
         } else {
-            self.0.record_str(field, value);
+            self.0.record_str(field, &hints::complete(value));
         }
     }
 
-    fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
-        self.0.record_error(field, value);
-    }
-
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.0.record_debug(field, value);
+        let text = format!("{value:?}");
+        let text = hints::complete(&text);
+        self.0.record_debug(field, &format_args!("{text}"));
     }
 }
 
