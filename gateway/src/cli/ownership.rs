@@ -36,8 +36,9 @@ impl OwnerGuard {
             && let Some(link) = find_foreign_link(&data_dir, &store)
         {
             return Err(terminal::fail_with(format!(
-                "{} is a symbolic link that root does not own, so nothing was changed; remove the \
-                 link, or run this command as the gateway's user",
+                "{} is a user's symbolic link to a place that this user does not own, so nothing \
+                 was changed; run this command as the gateway's user, or `chown -h root` the link \
+                 if you trust it",
                 link.display()
             )));
         }
@@ -80,11 +81,16 @@ fn is_created(name: &OsStr) -> bool {
     CREATED.iter().any(|start| name.starts_with(start))
 }
 
-/// Returns a link that root does not own, on the way to the files that commands write or among them.
+/// Returns a user's link to a place that is not that user's, on the way to the files that commands
+/// write or among them.
 fn find_foreign_link(data_dir: &Path, store: &Path) -> Option<PathBuf> {
     let is_foreign_link = |path: &Path| {
         let metadata = path.symlink_metadata();
-        metadata.is_ok_and(|metadata| metadata.is_symlink() && metadata.uid() != 0)
+        metadata.is_ok_and(|link| {
+            // A user may move the data to another disk, and gains nothing from root's writes there.
+            let has_same_owner = || path.metadata().is_ok_and(|end| end.uid() == link.uid());
+            link.is_symlink() && link.uid() != 0 && !has_same_owner()
+        })
     };
     let entries = |folder: &Path| folder.read_dir().into_iter().flatten().flatten();
     let mut ancestors = store.ancestors().chain(data_dir.ancestors());
@@ -162,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn link_is_found_unless_root_owns_it() {
+    fn link_is_found_unless_it_is_roots_or_leads_to_its_owners_files() {
         for name in ["store", "store/a/segment", "gateway.id", "cluster-a/copy"] {
             let data = tempfile::tempdir().unwrap();
             let link = data.path().join(name);
@@ -173,7 +179,14 @@ mod tests {
                 assert_eq!(find(), None);
                 lchown(&link, Some(54_321), None).unwrap();
             }
-            assert_eq!(find(), Some(link));
+            assert_eq!(find(), Some(link.clone()));
+            let end = link.with_file_name("missing");
+            fs::create_dir(&end).unwrap();
+            if rustix::process::geteuid().is_root() {
+                assert_eq!(find(), Some(link));
+                chown(&end, Some(54_321), None).unwrap();
+            }
+            assert_eq!(find(), None);
         }
     }
 
