@@ -43,8 +43,8 @@ impl FileChanges {
             .iter()
             .map(|change| sanitize(&(*change.path).into()));
         let remedy = if client.runs_another_file() {
-            "The gateway was started with another file. Edit that one, or restart the gateway \
-             with this one."
+            "The gateway was started with another file, or another path to this one. A reload \
+             reads only that path."
         } else if needs_restart(&running, &changes).is_empty() {
             "To apply the file, run `weida-gateway reload`."
         } else {
