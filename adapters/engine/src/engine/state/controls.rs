@@ -5,7 +5,6 @@
 //! Closed --------------> Running -------> Draining -------> Closed
 //! ```
 
-use super::shutdown::Shutdown;
 use crate::engine::sink::SendMode;
 use crate::message::outcome::{DropCause, Outcome};
 
@@ -47,6 +46,22 @@ pub(super) enum Phase {
     /// The route has no messages in memory and admits none.
     #[default]
     Closed,
+}
+
+/// The progress of the process's shutdown. [`shutdown`](super::shutdown) has its rules.
+///
+/// ```text
+///         Engine::stop               Engine::start_storing
+/// No ----------------> Delivering -------------------------> Storing
+/// ```
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shutdown {
+    #[default]
+    No,
+    /// The route delivers what it has in memory, and stores the messages that it cannot admit.
+    Delivering,
+    /// The time is up. The route sends nothing, stores the rest, and returns other new messages.
+    Storing,
 }
 
 impl Controls {

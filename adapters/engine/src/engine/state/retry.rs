@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::controls::Shutdown;
 use super::evidence::{Fault, OtherKeys, SUSPECT_AFTER, UncertainFailure};
 use super::failures::Step;
 use super::key_state::{KeyState, Wait, WaitCause};
-use super::shutdown::{SHUTTING_DOWN, Shutdown};
+use super::shutdown::SHUTTING_DOWN;
 use super::ticks::poll_backoff;
 use super::{Entry, OutcomeClass, RouteCore, Row, classify};
 use crate::engine::SpanEvent;

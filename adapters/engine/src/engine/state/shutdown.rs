@@ -1,10 +1,5 @@
 //! Keeps the messages that only the gateway has when the process stops, even those that the route
 //! would otherwise never spool.
-//!
-//! ```text
-//!         Engine::stop               Engine::start_storing
-//! No ----------------> Delivering -------------------------> Storing
-//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::admission::Admission;
+use super::controls::Shutdown;
 use super::spool_policy::SpoolReason;
 use super::{Entry, Pause, PendingMessage, Phase, RouteCore, Row, SourceId, State};
 use crate::engine::guarantee::Guarantee;
@@ -22,17 +18,6 @@ use crate::engine::settings::RouteSettings;
 const STORED_LIFETIME: Duration = Duration::from_secs(600);
 /// The reason for a hold that leaves the queued messages to the store, or to their sources.
 pub(super) const SHUTTING_DOWN: &str = "the gateway is shutting down";
-
-/// The progress of the process's shutdown.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Shutdown {
-    #[default]
-    No,
-    /// The route delivers what it has in memory, and stores the messages that it cannot admit.
-    Delivering,
-    /// The time is up. The route sends nothing, stores the rest, and returns other new messages.
-    Storing,
-}
 
 impl Shutdown {
     /// Returns whether a message that its source will not send again is stored, even if it may have
