@@ -159,7 +159,7 @@ impl Invocation {
 /// Tells the user of `bridge` how to set the `keys` that `text` names. Unlike a remedy, an error
 /// cannot be cut.
 fn explain_keys(text: &str, keys: &[String]) -> String {
-    // A plain word, such as `mqtt`, can also be the name of a broker or a topic.
+    // A plain word, such as `admin`, can also be the name of a broker or a topic.
     let is_unambiguous = |mention: &str| mention.contains(['.', '_', '[', '=']);
     let mut text = text.to_owned();
     for (key, term) in BRIDGE_TERMS {
@@ -268,7 +268,7 @@ mod tests {
                 "raise `limits.memory_high`. FILE\n",
             ),
             ("set `reply_prefix`.", "set `reply_prefix`. FILE"),
-            ("`mqtt` refuses `plant.a`", "`mqtt` refuses `plant.a`"),
+            ("`admin` refuses `plant.a`", "`admin` refuses `plant.a`"),
         ] {
             let adapted = bridge.complete(error);
             assert_eq!(adapted, expected.replace("FILE", USE_A_FILE));
