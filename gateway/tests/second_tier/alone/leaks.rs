@@ -47,9 +47,9 @@ async fn live_allocations(gateway: &mut InProcessGateway, linger: Duration) -> (
         // the monitor sees a rejected reload.
         let alarms = gateway.state.past().alarms().len();
         let objects = objects - alarms * ALLOCATIONS_PER_ALARM;
-        let bytes = stats
-            .bytes_allocated
-            .saturating_sub(stats.bytes_deallocated);
+        // The gateway releases free pages with an allocation of `usize::MAX / 4` bytes, which fails
+        // but is counted. The mask removes those.
+        let bytes = stats.bytes_allocated.wrapping_sub(stats.bytes_deallocated) & (usize::MAX / 4);
         unchanged = if objects < least.0 { 0 } else { unchanged + 1 };
         least = (least.0.min(objects), least.1.min(bytes));
     }
