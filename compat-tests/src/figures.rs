@@ -11,7 +11,7 @@ mod plot;
 mod readme;
 
 pub use link_chart::link_chart;
-pub use page::page;
+pub use page::{README_SECTION, page};
 pub use plot::{PlotError, plots};
 pub use readme::{is_headline, readme};
 

@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 
 use super::{BENCHMARKS, Figure, Role, format_amount, median};
 
+/// The name of the section that has the cases of the README's table.
+pub const README_SECTION: &str = "readme";
+
 /// Returns the page. A benchmark without results keeps its section of the `previous` page.
 #[must_use]
 pub fn page(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> String {
     let mut page = String::from(HEAD);
-    for name in BENCHMARKS {
+    for name in [README_SECTION].into_iter().chain(BENCHMARKS) {
         let mut sections = previous.split("\n## ");
         if let Some((_, figures)) = benchmarks.iter().find(|(other, _)| *other == name) {
             page += &section(name, figures);
@@ -33,6 +36,12 @@ The [benchmark notes](benchmarks-notes.md) explain the unfavourable rows.
 
 `compat-tests/bench all` writes this page, and `compat-tests/bench mqtt --case NAME` runs one row.
 The test machine also runs the clients and brokers. Mosquitto is version 2.0.20.
+";
+
+const README: &str = "
+The cases in the README's table, from one run of `compat-tests/bench readme`. The sections below
+describe them, and can be from an earlier commit or another machine. The README divides the two
+medians of a row, so its ratios can differ slightly from these.
 ";
 
 const RUNTIME: &str = "
@@ -114,6 +123,7 @@ The reference is one `COPY` of the same rows from a prepared file.
 /// Returns the paragraph that introduces a benchmark.
 fn introduction(benchmark: &str) -> &'static str {
     match benchmark {
+        README_SECTION => README,
         "runtime" => RUNTIME,
         "mqtt" => MQTT,
         "zmq" => ZMQ,
