@@ -41,7 +41,7 @@ The test machine also runs the clients and brokers. Mosquitto is version 2.0.20.
 const README: &str = "
 The cases in the README's table, from one run of `compat-tests/bench readme`. The sections below
 describe them, and can be from an earlier commit or another machine. The README divides the two
-medians of a row, so its ratios can differ slightly from these.
+medians of a row, so its ratios can differ from these.
 ";
 
 const RUNTIME: &str = "

@@ -24,9 +24,15 @@ pub struct PlotError {
 /// Fails if the drawing library reports an error.
 pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)>, PlotError> {
     let mut charts = Vec::new();
-    let named = figures.iter().find_map(|figure| figure.third.as_ref());
-    let third = match named {
-        Some(third) if third.is == Role::Reference => format!("ratio to {}", third.name),
+    let mut thirds = figures.iter().filter_map(|figure| figure.third.as_ref());
+    let third = match thirds.next() {
+        Some(first) if first.is == Role::Reference => {
+            if thirds.all(|third| third == first) {
+                format!("ratio to {}", first.name)
+            } else {
+                format!("ratio to the {}", first.is.label())
+            }
+        }
         Some(_) | None => "ratio to the baseline".to_owned(),
     };
     for (suffix, title, of) in [

@@ -328,6 +328,26 @@ fn a_plot_names_every_figure() {
 }
 
 #[test]
+fn a_plot_names_the_second_reference_only_if_every_row_has_it() {
+    let against = |name: &'static str| {
+        let rounds = samples(&[80.0], &[40.0], &[100.0]);
+        let mut figure = figure(Better::Higher, BenchTarget::default(), rounds);
+        figure.third = Some(ThirdContender {
+            name: name.into(),
+            is: Role::Reference,
+        });
+        figure
+    };
+    for (other, title) in [
+        ("rumqttd", "ratio to rumqttd"),
+        ("zeromq", "ratio to the second reference"),
+    ] {
+        let drawn = plots("readme", &[against("rumqttd"), against(other)]).unwrap();
+        assert!(drawn[1].1.contains(title), "{title}");
+    }
+}
+
+#[test]
 fn latency_row_shows_even_a_small_loss() {
     let mut rounds = samples(&[1.0], &[2.0], &[]);
     rounds.arrived = [Some(0.999_999), Some(1.0), None];
