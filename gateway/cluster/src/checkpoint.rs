@@ -39,7 +39,7 @@ impl Checkpoints {
     /// Returns the log's generation, or `None` if the log has lost acknowledged changes.
     ///
     /// # Errors
-    /// Fails if the log is unavailable or has another format version.
+    /// Fails if the log is unavailable or has a later format version.
     pub async fn verify(self, log: &dyn ReplicatedLog) -> Result<Option<u64>, ClusterError> {
         let bounds = log.bounds().await?;
         let Some((last, profile)) = last_profile(log, &bounds).await? else {
@@ -94,7 +94,7 @@ pub(crate) async fn last_profile(
                 if !Record::is_for(&bytes, sequence) {
                     continue;
                 }
-                // A log of another format version must not count as lost, or it would be replaced.
+                // A log of a later format version must not count as lost, or it would be replaced.
                 let record = Record::decode(bytes).ok_or(ClusterError::Unreadable(sequence))?;
                 if !matches!(record.kind, Kind::Part | Kind::Commit) {
                     last = Some(record);

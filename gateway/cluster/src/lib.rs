@@ -58,6 +58,7 @@ use weida_engine::{Store, StoreError};
 pub use self::checkpoint::{Checkpoint, Checkpoints};
 pub use self::coordinator::{Coordinator, LocalCopy, Ownership};
 pub use self::offline::{Restore, erase, read_log, retry, wait_for_silence};
+pub use self::record::FORMAT_VERSION;
 pub use self::roster::PortProbe;
 pub use self::view::{ClusterStatus, LostLog};
 
@@ -180,8 +181,9 @@ pub enum ClusterError {
     Active(String),
     /// A record cannot be decoded.
     #[error(
-        "record {0} of the cluster log has another format version; run the release that wrote it, \
-         or start an empty cluster with another `cluster.name` and `data_dir`"
+        "record {0} of the cluster log has a format that this release cannot read; upgrade this \
+         gateway to the release that wrote it, or start an empty cluster with another \
+         `cluster.name` and `data_dir`"
     )]
     Unreadable(u64),
     /// The log is unavailable, or does not fit the configuration.

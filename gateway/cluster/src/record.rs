@@ -6,14 +6,17 @@
 //! write  = key length u32, key, value length u32 (all ones for a removal), value
 //! ```
 //!
-//! Every version must keep `sequence` in the same place.
+//! Every version must keep `sequence` in the same place. Only the owner appends to the log, so a
+//! standby of a later release raises the log's version with its claim, and not before.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use weida_engine::cluster::MAX_RECORD_BYTES;
 use weida_engine::store::{Batch, Write};
 
-/// The format version of the records and of the rows in them. Raise it with that of the store.
-pub(crate) const VERSION: u8 = 3;
+/// The format version of the log's records and of the rows in them. It equals that of the store.
+pub const FORMAT_VERSION: u8 = 4;
+/// The format version of the first release. Every later release reads it.
+pub(crate) const OLDEST_FORMAT_VERSION: u8 = 3;
 const HEADER_BYTES: usize = 26;
 const REMOVAL: u32 = u32::MAX;
 
@@ -50,7 +53,7 @@ pub(crate) struct Record {
 impl Record {
     pub(crate) fn encode(&self) -> Bytes {
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + self.payload.len());
-        bytes.put_slice(&[VERSION, self.kind as u8]);
+        bytes.put_slice(&[FORMAT_VERSION, self.kind as u8]);
         for number in [self.sequence, self.owner, self.base] {
             bytes.put_u64(number);
         }
@@ -66,7 +69,10 @@ impl Record {
 
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
         use Kind::{Claim, Commit, Heartbeat, Part, Release};
-        (bytes.len() >= HEADER_BYTES && bytes.get_u8() == VERSION).then_some(())?;
+        let versions = OLDEST_FORMAT_VERSION..=FORMAT_VERSION;
+        if bytes.len() < HEADER_BYTES || !versions.contains(&bytes.get_u8()) {
+            return None;
+        }
         Some(Self {
             kind: *[Claim, Heartbeat, Part, Commit, Release].get(usize::from(bytes.get_u8()))?,
             sequence: bytes.get_u64(),

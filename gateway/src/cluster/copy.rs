@@ -22,6 +22,9 @@ use super::Cluster;
 use crate::storage::log;
 use crate::telemetry::logging;
 
+// The log's records carry the store's rows, so a gateway that cannot read those must refuse the log.
+const _: () = assert!(weida_cluster::FORMAT_VERSION as u64 == weida_store::FORMAT_VERSION);
+
 /// How long the copy may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 

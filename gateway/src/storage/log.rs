@@ -182,7 +182,7 @@ impl From<weida_store::Error> for FolderError {
 /// Opens the configured store. Damage is logged and counted, and costs only the damaged records.
 ///
 /// # Errors
-/// Fails if the path cannot be used, or if the store is unreadable or has another format version.
+/// Fails if the path cannot be used, or if the store is unreadable or of a later format.
 pub fn open(settings: &Settings, metrics: &MetricsScope) -> Result<Arc<dyn Store>, OpenError> {
     let config = writer::WriterConfig::new(settings, metrics);
     let open_log = || -> Result<_, FolderError> {

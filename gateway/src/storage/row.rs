@@ -1,8 +1,9 @@
 //! The encoding of stored messages and dead letters.
 //!
-//! A row is a [`record`] whose value is in the postcard format, which has no field names. Any
-//! change of the fields therefore needs a new [`VERSION`] and a new
-//! [`FORMAT_VERSION`](weida_store::FORMAT_VERSION).
+//! A row is a [`record`] whose value is in the postcard format, which has no field names. A store
+//! keeps the rows of earlier releases, so the types here must decode those too: add a variant at
+//! the end of an enum, and change no field. Earlier releases cannot decode the new variant, so it
+//! needs a [`FORMAT_VERSION`] that has not been released.
 
 use std::borrow::Cow;
 use std::num::NonZeroU64;
@@ -18,12 +19,13 @@ use weida_engine::{
     Envelope, GatewayId, Headers, MessageId, Original, Principal, PriorGuarantee, SourceKind,
     SourceMode, StoreError, Topic, TopicSyntax, Via,
 };
+use weida_store::{FORMAT_VERSION, reads_format};
 
 use super::clock::provisional_mark;
 use super::route_store::ScopedStore;
 
-/// The format version of the rows.
-const VERSION: u8 = 3;
+/// The version that rows are written with.
+const VERSION: u8 = FORMAT_VERSION as u8;
 
 pub(crate) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
     const INFALLIBLE: &str = "a derived value is written into memory";
@@ -39,7 +41,7 @@ pub(crate) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
 pub(crate) fn decode_row<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
     let owned_key = || Bytes::copy_from_slice(key);
     match record::check(key, value)? {
-        (VERSION, row) => {
+        (version, row) if reads_format(version.into()) => {
             postcard::from_bytes(row).map_err(|_| StoreError::Corrupt { key: owned_key() })
         }
         (got, _) => Err(StoreError::Version {
@@ -356,7 +358,7 @@ mod tests {
             ..MessageRow::default()
         };
         let value = encode_row(b"key", &row);
-        let expected = b"\x03\x01r\x01tw\x01p\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+        let expected = b"\x04\x01r\x01tw\x01p\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(&value[..value.len() - 4], expected);
     }
 

@@ -2,10 +2,13 @@
 //!
 //! Both are a frame: the length of the body (8 bytes), its CRC32C (4 bytes) and the body, which
 //! consists of LEB128 numbers, keys and file names. Bytes after the frame are ignored.
+//!
+//! Every format must keep the frame, and begin a checkpoint with its version and one more number.
+//! An earlier release would otherwise take the checkpoint for damage, and rebuild it.
 
 use crate::index::{Index, Run, Segment};
 use crate::record::SegmentName;
-use crate::{Error, FORMAT_VERSION, FileSystem};
+use crate::{Error, FORMAT_VERSION, FileSystem, reads_format};
 
 /// The two copies of the checkpoint. They are overwritten in place and one after the other, so one
 /// is always intact, and a full disk does not prevent a checkpoint.
@@ -32,6 +35,8 @@ pub(crate) struct State {
     pub(crate) index: Index,
     /// Whether the state has changes that replaying the log would not restore.
     pub(crate) needs_checkpoint: bool,
+    /// Whether an earlier release would open the store. Nothing may be appended until it would not.
+    pub(crate) needs_mark: bool,
 }
 
 impl State {
@@ -44,6 +49,7 @@ impl State {
             recently_lost: 0,
             index: Index::default(),
             needs_checkpoint: true,
+            needs_mark: true,
         }
     }
 
@@ -120,6 +126,7 @@ impl State {
             recently_lost,
             index,
             needs_checkpoint: false,
+            needs_mark: false,
         })
     }
 
@@ -130,17 +137,22 @@ impl State {
             fs.read(COPIES[1], 0, u64::MAX)?,
         ];
         let mut generations = [None; 2];
+        let mut needs_mark = false;
         for (file, generation) in files.iter().zip(&mut generations) {
-            match unseal(file).and_then(|mut body| take(&mut body)) {
-                Some([FORMAT_VERSION, number]) => *generation = Some(number),
-                Some([version, _]) => return Err(Error::Version(version)),
-                None => {}
+            let Some([version, number]) = unseal(file).and_then(|mut body| take(&mut body)) else {
+                continue;
+            };
+            if !reads_format(version) {
+                return Err(Error::Version(version));
             }
+            needs_mark |= version < FORMAT_VERSION;
+            *generation = Some(number);
         }
         let newest = usize::from(generations[1] >= generations[0]);
         let state = unseal(&files[newest]).and_then(Self::decode);
         Ok(state.map(|mut state| {
-            state.needs_checkpoint = generations[0] != generations[1];
+            state.needs_mark = needs_mark;
+            state.needs_checkpoint = needs_mark || generations[0] != generations[1];
             (state, 1 - newest)
         }))
     }

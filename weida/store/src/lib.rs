@@ -7,7 +7,7 @@
 //! | File | Contents |
 //! | --- | --- |
 //! | `SEQUENCE-SALT-PREFIX.log` | A segment: records, from the sequence number in its name on |
-//! | `index-a`, `index-b` | Two checkpoints of the index. Startup replays the log after them |
+//! | `index-a`, `index-b` | Two checkpoints of the index, with the [`FORMAT_VERSION`]. Startup replays the log after them |
 //! | `head` | How far the log is synced, which tells a lost tail from a torn write |
 //! | `reserve` | Space that compaction can use on a full disk |
 //! | `lock` | Nothing. See [`Directory::exclusive`] |
@@ -46,9 +46,21 @@ pub use import::{Import, is_store_file};
 pub use reader::{Reader, Row, Summary, Usage};
 pub use writer::{Write, Writer};
 
-/// The format version of the files, and of the keys and rows that the gateway keeps in them. Raise
-/// it with every incompatible change. A store of another version fails with [`Error::Version`].
-pub const FORMAT_VERSION: u64 = 3;
+/// The format version of the files, and of the keys and rows that the gateway keeps in them.
+///
+/// A [`Writer`] marks an older store with this version before it appends to it, and earlier releases
+/// then refuse the store. A [`Reader`] marks nothing. Raise the version before writing anything that
+/// the last release cannot read, such as a new variant of an enum.
+pub const FORMAT_VERSION: u64 = 4;
+
+/// The format version of the first release. Every later release reads it.
+pub const OLDEST_FORMAT_VERSION: u64 = 3;
+
+/// Returns whether this release reads data of a format version.
+#[must_use]
+pub const fn reads_format(version: u64) -> bool {
+    matches!(version, OLDEST_FORMAT_VERSION..=FORMAT_VERSION)
+}
 
 /// The maximum length of a key.
 pub const MAX_KEY_BYTES: usize = 2047;
@@ -163,9 +175,10 @@ pub enum Error {
     /// The folder has no store.
     #[error("the folder contains no store")]
     Missing,
-    /// The store has another [`FORMAT_VERSION`]. No file was changed.
+    /// This release does not [read](reads_format) the store's format version. No file was changed.
     #[error(
-        "the store has format version {0}, but this release reads only version {FORMAT_VERSION}"
+        "the store has format version {0}, but this release reads versions \
+         {OLDEST_FORMAT_VERSION} to {FORMAT_VERSION}"
     )]
     Version(u64),
     /// A key is longer than [`MAX_KEY_BYTES`], or a value is longer than 4 GiB.

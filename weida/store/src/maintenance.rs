@@ -240,6 +240,7 @@ impl Writer {
         self.has_unlogged_removals = false;
         let mut state = shared.state.write();
         state.needs_checkpoint = state.lost != lost;
+        state.needs_mark = false;
         for first in dead {
             self.obsolete.push(state.index.name(first));
             state.index.segments.remove(&first);

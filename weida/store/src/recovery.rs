@@ -33,9 +33,14 @@ pub(crate) struct Recovered {
 }
 
 impl Recovered {
+    /// Returns the state in which an import begins.
     pub(crate) fn empty() -> Self {
         Self {
-            state: State::new(),
+            state: State {
+                // No release opens an import before its checkpoint has been written.
+                needs_mark: false,
+                ..State::new()
+            },
             is_new: true,
             stale_copy: 0,
             last: None,

@@ -12,6 +12,7 @@ use crate::{Damage, DamageKind, Error, Options, Reader, Write, Writer};
 mod crash;
 mod damage;
 mod space;
+mod versions;
 
 /// The rows of a store. A damaged row is absent.
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;

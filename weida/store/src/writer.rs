@@ -75,7 +75,9 @@ impl Writer {
     /// Opens the store in a folder, or creates it if the folder has none. This reads the checkpoint
     /// and the log after it. Use [`Reader::verify`] to check the rest.
     ///
-    /// An existing store also opens on a read-only disk, and takes writes once the disk does.
+    /// A store of an earlier release is marked with this release's
+    /// [`FORMAT_VERSION`](crate::FORMAT_VERSION). An existing store also opens on a read-only disk,
+    /// and takes writes once the disk does.
     ///
     /// # Errors
     /// Fails on an I/O error, and if the store is unreadable, incomplete or of a later version.
@@ -218,6 +220,10 @@ impl Writer {
 
     fn write(&mut self, records: &mut [Record<'_>]) -> Result<(), Error> {
         self.finish_repair()?;
+        // The disk was full or read-only when the store was opened.
+        if self.reader.0.state.read().needs_mark {
+            self.checkpoint()?;
+        }
         self.undo_failed_write()?;
         let segment_bytes = self.reader.0.options.segment_bytes;
         if (self.active.as_ref()).is_some_and(|active| active.len >= segment_bytes) {

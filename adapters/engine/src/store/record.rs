@@ -53,18 +53,19 @@ pub fn check<'a>(key: &[u8], record: &'a [u8]) -> Result<(u8, &'a [u8]), StoreEr
     Ok((*version, value))
 }
 
-/// Decodes the record of `key`, which must have this `version`.
+/// Decodes the record of `key`, which has this `version` or an earlier one. So `T` must also
+/// accept what earlier releases wrote, for example through `#[serde(default)]` on a new field.
 ///
 /// # Errors
 /// Returns [`StoreError::Corrupt`] if the record is damaged, and [`StoreError::Version`] if it has
-/// another version.
+/// a later version.
 pub fn decode<T: DeserializeOwned>(
     key: &[u8],
     version: u8,
     record: &[u8],
 ) -> Result<T, StoreError> {
     let (got, value) = check(key, record)?;
-    if got != version {
+    if got > version {
         return Err(StoreError::Version {
             key: Bytes::copy_from_slice(key),
             got,
@@ -102,17 +103,18 @@ mod tests {
     }
 
     #[test]
-    fn wrong_key_or_version_is_detected() {
+    fn wrong_key_or_later_version_is_detected() {
         let record = encode(b"k", 1, &7u8);
         assert!(matches!(
             decode::<u8>(b"l", 1, &record),
             Err(StoreError::Corrupt { .. })
         ));
+        assert_eq!(decode::<u8>(b"k", 2, &record).unwrap(), 7);
         assert!(matches!(
-            decode::<u8>(b"k", 2, &record),
+            decode::<u8>(b"k", 1, &encode(b"k", 2, &7u8)),
             Err(StoreError::Version {
-                got: 1,
-                supported: 2,
+                got: 2,
+                supported: 1,
                 ..
             })
         ));

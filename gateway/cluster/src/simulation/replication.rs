@@ -10,7 +10,7 @@ use weida_engine::StoreError;
 use weida_engine::store::Batch;
 
 use super::{LEASE, STORE, World, check_rows, key, member, value};
-use crate::record::{Kind, Record, VERSION};
+use crate::record::{FORMAT_VERSION, Kind, OLDEST_FORMAT_VERSION, Record, encode_writes};
 use crate::store::{ReplicatedStore, Request};
 use crate::{Checkpoints, ClusterError, read_log, wait_for_silence};
 
@@ -182,8 +182,47 @@ async fn message_of_another_publisher_is_skipped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_of_another_format_version_is_refused_untouched() {
-    for version in [VERSION - 1, VERSION + 1] {
+async fn standby_raises_the_version_of_the_log_only_when_it_takes_over() {
+    let world = World::new(0, 0.0);
+    let standby = member(&world, 1);
+    let log = Arc::clone(&standby.log);
+    let profile = standby.profile.encode();
+    let mut change = bytes::BytesMut::new();
+    encode_writes(Batch::new().put(key(1), value(1)).writes(), &mut change);
+    let mut sequence = 0;
+    let mut append_as_older_owner = async |kind, payload| {
+        sequence += 1;
+        let record = Record {
+            kind,
+            sequence,
+            owner: 7,
+            base: 1,
+            payload,
+        };
+        let mut bytes = record.encode().to_vec();
+        bytes[0] = OLDEST_FORMAT_VERSION;
+        // This fails if the standby has appended a record.
+        assert!(log.append(sequence, bytes.into()).await.unwrap());
+    };
+    append_as_older_owner(Kind::Claim, profile.clone()).await;
+    append_as_older_owner(Kind::Commit, change.freeze()).await;
+    let (owner, ()) = tokio::join!(standby.take_over(), async {
+        for _ in 0..6 {
+            sleep(LEASE / 2).await;
+            append_as_older_owner(Kind::Heartbeat, profile.clone()).await;
+        }
+        append_as_older_owner(Kind::Release, profile.clone()).await;
+    });
+
+    let owner = owner.unwrap();
+    assert_eq!(check_rows(&*owner.store()).await, 1);
+    let (_, claim) = log.read(sequence + 1).await.unwrap().remove(0);
+    assert_eq!(claim[..2], [FORMAT_VERSION, Kind::Claim as u8]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_of_an_unknown_format_version_is_refused_untouched() {
+    for version in [OLDEST_FORMAT_VERSION - 1, FORMAT_VERSION + 1] {
         let world = World::new(0, 0.0);
         let release = Record {
             kind: Kind::Release,

@@ -11,7 +11,7 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
-use weida_store::FORMAT_VERSION;
+use weida_store::{FORMAT_VERSION, OLDEST_FORMAT_VERSION, reads_format};
 
 use super::FolderError;
 use super::tools::{PAGE_BYTES, Progress, Snapshot, begin_backup};
@@ -25,7 +25,10 @@ const END: u8 = 0;
 pub(crate) enum ArchiveError {
     #[error("it is not the output of `store backup -`")]
     Foreign,
-    #[error("it has format version {0}, and this release reads {FORMAT_VERSION}")]
+    #[error(
+        "it has format version {0}, but this release reads versions {OLDEST_FORMAT_VERSION} to \
+         {FORMAT_VERSION}; restore it with the release that wrote it"
+    )]
     Version(u64),
     #[error("it is empty or truncated")]
     Truncated,
@@ -125,7 +128,7 @@ pub(crate) fn unpack(stream: impl Read, folder: &Path) -> Result<String, Archive
         return Err(ArchiveError::Foreign);
     }
     let version = u64::from_be_bytes(input.array()?);
-    if version != FORMAT_VERSION {
+    if !reads_format(version) {
         return Err(ArchiveError::Version(version));
     }
     let fingerprint = input.field()?;
@@ -181,6 +184,25 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             assert_eq!(unpack(&archive[..], folder.path()).unwrap(), "key");
             assert!(archive_of(folder.path()) == archive);
+        }
+    }
+
+    #[test]
+    fn every_released_version_is_unpacked_and_others_are_refused() {
+        let current = archive_with(2, b"v");
+        for version in OLDEST_FORMAT_VERSION - 1..=FORMAT_VERSION + 1 {
+            let mut archive = current[..current.len() - 32].to_vec();
+            archive[MAGIC.len()..][..8].copy_from_slice(&version.to_be_bytes());
+            archive.extend(Sha256::digest(&archive));
+            let folder = tempfile::tempdir().unwrap();
+            let unpacked = unpack(&archive[..], folder.path());
+            if (OLDEST_FORMAT_VERSION..=FORMAT_VERSION).contains(&version) {
+                unpacked.unwrap();
+                assert!(archive_of(folder.path()) == current);
+            } else {
+                assert!(matches!(unpacked, Err(ArchiveError::Version(_))));
+                assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+            }
         }
     }
 

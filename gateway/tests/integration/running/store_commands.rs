@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 
 use serde_json::Value;
-use weida_store::FORMAT_VERSION;
+use weida_store::{FORMAT_VERSION, OLDEST_FORMAT_VERSION};
 
 use crate::common::brokers::with_route_keys;
 use crate::common::running::{BlockingGateway, wait_until};
@@ -181,10 +181,10 @@ fn set_format_version(gateway: &BlockingGateway, version: u64) {
 }
 
 #[test]
-fn store_of_another_format_version_is_refused_untouched() {
+fn unknown_format_version_is_refused_and_an_older_one_is_marked_only_by_a_start() {
     let (mut gateway, _socket) = with_backlog();
     gateway.stop();
-    for version in [FORMAT_VERSION - 1, FORMAT_VERSION + 1] {
+    for version in [OLDEST_FORMAT_VERSION - 1, FORMAT_VERSION + 1] {
         set_format_version(&gateway, version);
         let before = store_files(&gateway);
         for command in ["run", "store status", "store repair --start-empty"] {
@@ -197,8 +197,21 @@ fn store_of_another_format_version_is_refused_untouched() {
         }
         assert!(store_files(&gateway) == before);
     }
-    set_format_version(&gateway, FORMAT_VERSION);
+    set_format_version(&gateway, OLDEST_FORMAT_VERSION);
+    let before = store_files(&gateway);
+    for command in [
+        "check",
+        "store status",
+        "store verify",
+        "store repair --dry-run",
+        "store backup copy",
+    ] {
+        gateway.stdout_of(command);
+    }
+    assert!(store_files(&gateway) == before);
     gateway.start();
+    let checkpoint = std::fs::read(gateway.path("data/store/index-a")).unwrap();
+    assert_eq!(u64::from(checkpoint[12]), FORMAT_VERSION);
     assert_eq!(gateway.get("routes/out")["queued"], MESSAGES);
 }
 
