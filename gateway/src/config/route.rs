@@ -213,8 +213,7 @@ pub struct DeadLetterBounds {
     pub max_messages: usize,
     /// Maximum total payload size, in bytes.
     pub max_bytes: u64,
-    /// Whether `max_messages` is a default, which a store on disk applies only to the overflow of
-    /// queues.
+    /// Whether `max_messages` is a default, which a store on disk replaces by the room that it has.
     pub has_default_messages: bool,
     /// Whether `max_bytes` is such a default. The room in the store then replaces it.
     pub has_default_bytes: bool,

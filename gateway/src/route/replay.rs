@@ -13,6 +13,8 @@ use crate::storage::{DeadLetterQueue, DeadLetterUsage, RouteStorage, Unindexed};
 
 /// Maximum number of replayed messages in the route at once.
 const MAX_IN_FLIGHT: usize = 64;
+/// Fewer are in the route if that many of the latest one would exceed this size.
+const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
 
 /// The dead letters to send again, by number.
 #[derive(Debug)]
@@ -99,7 +101,9 @@ impl ReplayWindow<'_> {
         for source in &mut self.sources {
             source.push(Some(number), envelope.clone());
         }
-        self.wait_until_at_most(MAX_IN_FLIGHT - 1).await;
+        let fitting = MAX_IN_FLIGHT_BYTES / envelope.payload.len().max(1);
+        self.wait_until_at_most(fitting.clamp(1, MAX_IN_FLIGHT) - 1)
+            .await;
     }
 
     async fn take_dead_letter(&mut self, storage: &RouteStorage, number: u64) -> Option<Envelope> {

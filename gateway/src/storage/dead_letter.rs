@@ -151,13 +151,43 @@ impl DeadLetterQueue {
         bounds
     }
 
+    /// Raises the default limits for the overflow of queues to what the other dead letters leave of
+    /// their half of the store, and the overflow of other routes of the memory for its index.
+    fn overflow_bounds(&self, mut bounds: DeadLetterBounds) -> DeadLetterBounds {
+        let (Some(queues), Some(capacity)) = (&self.room, self.store.capacity()) else {
+            return bounds;
+        };
+        let mut room = capacity / ROOM_DIVISOR;
+        let mut entries = self.index.lock().limits.max_overflow;
+        let stored = |(messages, bytes)| bytes + messages as u64 * ROW_OVERHEAD_BYTES;
+        for queue in queues.lock().iter().filter_map(Weak::upgrade) {
+            let index = queue.index.lock();
+            room = room.saturating_sub(stored(index.size_of(false)));
+            if !std::ptr::eq(&*queue, self) {
+                let overflow = index.size_of(true);
+                room = room.saturating_sub(stored(overflow));
+                entries = entries.saturating_sub(overflow.0);
+            }
+        }
+        if bounds.has_default_bytes {
+            let (messages, bytes) = self.index.lock().size_of(true);
+            let row_bytes = bytes / messages.max(1) as u64 + ROW_OVERHEAD_BYTES;
+            entries = entries.min(usize::try_from(room / row_bytes).unwrap_or(usize::MAX));
+            bounds.max_bytes = bounds.max_bytes.max(room);
+        }
+        if bounds.has_default_messages {
+            bounds.max_messages = bounds.max_messages.max(entries);
+        }
+        bounds
+    }
+
     /// Returns the limits of the overflow if that is most of the queue, and else those of the rest.
     pub(crate) fn nearest_bounds(&self, bounds: &DeadLetterBounds) -> DeadLetterBounds {
         let index = self.index.lock();
         let is_overflow = index.size_of(true).0 > index.size_of(false).0;
         drop(index);
         if is_overflow {
-            *bounds
+            self.overflow_bounds(*bounds)
         } else {
             self.bounds_by_room(*bounds)
         }
@@ -165,6 +195,7 @@ impl DeadLetterQueue {
 
     /// See [`RouteStore::overflow_room`](weida_engine::engine::RouteStore::overflow_room).
     pub(crate) fn overflow_room(&self, bounds: &DeadLetterBounds) -> Option<(usize, u64)> {
+        let bounds = self.overflow_bounds(*bounds);
         let (count, bytes) = self.index.lock().size_of(true);
         let room = match count {
             0 => (1, u64::MAX),
@@ -261,7 +292,7 @@ impl DeadLetterQueue {
         self.refill().await;
         let usage = self.index.lock().usage(row);
         let mut bounds = match usage.overflow_of {
-            Some(_) => *bounds,
+            Some(_) => self.overflow_bounds(*bounds),
             None => self.bounds_by_room(*bounds),
         };
         let (number, evicted) = {

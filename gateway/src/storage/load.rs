@@ -21,8 +21,9 @@ use super::route_store::{ScopedStore, StoreLimit};
 use super::row::{DeadLetterRow, MessageRow, decode_row};
 use super::spool::Spool;
 
-/// Rows per scan. A row can be as large as a message.
+/// Limits of one scan.
 const PAGE_ROWS: usize = 32;
+const PAGE_BYTES: u64 = 1 << 20;
 
 /// How many bytes at the start of each spool are read at startup.
 const SAMPLE_BYTES: usize = 1 << 20;
@@ -421,7 +422,8 @@ impl TableScanner<'_> {
     ) -> Result<Option<u64>, StoreError> {
         let mut last_number = None;
         while max_bytes > 0 {
-            let rows = self.store.scan(range.clone(), PAGE_ROWS).await?;
+            let rows = self.store.scan_page(range.clone(), PAGE_ROWS, PAGE_BYTES);
+            let rows = rows.await?;
             let Some((last, _)) = rows.last() else {
                 break;
             };

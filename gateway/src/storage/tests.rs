@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::DeadLetterOverflow;
 use weida_engine::engine::{DeadLetter, RouteStore as _, Rows, SpoolContents};
+use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::store::{
     Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreClock, StoreSpace, StoreStats,
     Write,
@@ -167,6 +168,7 @@ pub(crate) async fn load_with_small_index(store: Arc<dyn Store>) -> Persistence 
     let limits = IndexLimits {
         max_indexed: 256,
         page_rows: 64,
+        max_overflow: 300,
     };
     let loading =
         Persistence::load_with(store, CancellationToken::new(), StoreClock::start, limits);
@@ -294,5 +296,49 @@ async fn dead_letters_of_all_routes_take_half_of_the_store_by_default() {
             stored += 1;
         }
         assert_eq!(stored, expected, "{route}");
+    }
+}
+
+#[tokio::test]
+async fn overflow_of_queues_is_limited_by_the_store_and_the_memory_of_its_index() {
+    // A dead letter counts with 356 bytes, and the index has room for 300.
+    for (store_rows, has_default_messages, expected) in [
+        (10_000, true, [300, 10]),
+        (400, true, [200, 10]),
+        (10_000, false, [10, 10]),
+    ] {
+        let disk = FaultyStore {
+            max_bytes: Some(356 * store_rows),
+            ..FaultyStore::new()
+        };
+        let persistence = load_with_small_index(disk.store()).await;
+        for (route, expected) in ["first", "second"].into_iter().zip(expected) {
+            let storage = persistence.route(&route.into());
+            storage.configure(StorageSettings {
+                bounds: DeadLetterBounds {
+                    max_messages: 10,
+                    max_bytes: 1000,
+                    has_default_messages,
+                    ..DeadLetterBounds::default()
+                },
+                ..StorageSettings::default()
+            });
+            for _ in 0..350 {
+                let mut envelope = message("t", 100);
+                let headers = &mut Arc::make_mut(&mut envelope).headers;
+                headers.push(QUEUE_HEADER, "/jobs").unwrap();
+                let letter = DeadLetter {
+                    envelope,
+                    cause: DropCause::StoreFull,
+                    reason: "".into(),
+                    attempts: 0,
+                    row: None,
+                };
+                storage.dead_letter(letter).await.unwrap();
+            }
+            let queue = storage.dead_letters();
+            assert_eq!(queue.size().0, expected, "{route} {store_rows}");
+            assert_eq!(queue.evicted(), 350 - expected as u64);
+        }
     }
 }

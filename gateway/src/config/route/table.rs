@@ -227,12 +227,11 @@ pub struct DeadLetterOptions {
     /// `NAME.dead`. The default is `store`, or `discard` if the source does not wait for
     /// acknowledgements.
     pub to: Option<DeadLetterDestination>,
-    /// Maximum number of stored dead letters. By default only `max_bytes` limits them. For a store in
-    /// memory and for the overflow of queues and subscriptions, the default is 10000.
+    /// Maximum number of stored dead letters. By default only the room for them limits them. For a
+    /// store in memory, the default is 10000.
     pub max_messages: Option<Count<1, 1_000_000>>,
     /// Maximum total size of the stored dead letters. By default, those of all routes may take half
-    /// of the store. For a store in memory and for the overflow of queues and subscriptions, the
-    /// default is 64 MiB.
+    /// of the store. For a store in memory, the default is 64 MiB.
     pub max_bytes: Option<Size<KIB, { 64 * GIB }>>,
     /// The policy when `max_messages` or `max_bytes` is reached. The default depends on the source.
     /// With a queue, the route waits. With a client, its message is rejected. With a broker

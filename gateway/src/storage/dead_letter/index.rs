@@ -25,6 +25,10 @@ const MAX_UNCOUNTED_PARTS: usize = 100_000;
 const SCARCE_OVERFLOW_DIVISOR: u64 = 256;
 /// The assumed size of a dead letter without its payload.
 pub(super) const ROW_OVERHEAD_BYTES: u64 = 256;
+/// The indexes of all routes' overflow may take this part of `limits.memory_high`.
+const OVERFLOW_MEMORY_DIVISOR: u64 = 8;
+/// The memory for one indexed dead letter.
+const INDEX_ENTRY_BYTES: u64 = 192;
 
 /// The sizes of an index. Tests lower them to reach the tail.
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +37,20 @@ pub(crate) struct IndexLimits {
     pub(crate) max_indexed: usize,
     /// The most rows in one scan of the tail.
     pub(crate) page_rows: usize,
+    /// The most overflow of queues in all routes together. Unlike other dead letters, all of it is
+    /// indexed.
+    pub(crate) max_overflow: usize,
+}
+
+impl IndexLimits {
+    /// Returns the limits for a process with this `limits.memory_high`.
+    pub(crate) fn within(memory_high: u64) -> Self {
+        let entries = memory_high / OVERFLOW_MEMORY_DIVISOR / INDEX_ENTRY_BYTES;
+        Self {
+            max_overflow: usize::try_from(entries).unwrap_or(usize::MAX),
+            ..Self::default()
+        }
+    }
 }
 
 impl Default for IndexLimits {
@@ -40,6 +58,7 @@ impl Default for IndexLimits {
         Self {
             max_indexed: 16_384,
             page_rows: 1024,
+            max_overflow: usize::MAX,
         }
     }
 }
