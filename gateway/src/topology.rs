@@ -43,6 +43,9 @@ use crate::route::registry::{DrainingRoutes, RouteRegistry, serves};
 use crate::storage::Persistence;
 use crate::telemetry::traces::Tracer;
 
+/// The part of `limits.memory_high` for the values of expressions, and that for password checks.
+const WORKING_MEMORY_DIVISOR: u64 = 4;
+
 /// The process-wide resources that a topology needs.
 #[derive(Debug)]
 pub struct TopologyContext {
@@ -170,6 +173,12 @@ impl Topology {
         if let Some(persistence) = self.routes.persistence() {
             persistence.store().set_max_bytes(config.store.max_bytes);
         }
+        let working_bytes = config
+            .memory
+            .map_or(u64::MAX, |memory| memory.high / WORKING_MEMORY_DIVISOR);
+        weida_expr::set_memory_limit(working_bytes);
+        let logins = self.routes.process().shared::<Credentials>();
+        logins.set_memory_limit(working_bytes);
         if self.active.config.is_none() {
             self.restore_pauses().await;
         }

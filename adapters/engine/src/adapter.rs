@@ -16,6 +16,7 @@
 //! ```
 
 mod bind_retries;
+mod blocking_budget;
 mod caps;
 pub mod clients;
 mod component;
@@ -45,6 +46,7 @@ pub mod status;
 use std::future::{Future, ready};
 
 pub use self::bind_retries::{BindRetries, BindRetry, MaybeBound};
+pub use self::blocking_budget::{BlockingBudget, BudgetShare};
 pub use self::caps::{
     Acks, DeadLetterOverflow, Exchange, Flow, GraphNode, Handover, HttpRequests, InstanceCaps,
     Origin, OwnPath, PayloadEncoder, Place, Preview, ReadAhead, Receiver, Rejections, Replies,

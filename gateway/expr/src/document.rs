@@ -20,10 +20,16 @@ use weida_engine::message::json::{replace_non_finite, text};
 use weida_engine::message::payload::compression;
 
 use crate::error::{EvalProblem, shorten};
+use crate::memory::{FREE_VALUES, reserve_for_payload};
 use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
 
 /// Maximum number of parameters in a form. Each takes far more memory than its two bytes.
 const MAX_PARAMETERS: usize = 10_000;
+
+thread_local! {
+    /// The size of the CBOR payload that this thread decodes.
+    static CBOR_BYTES: Cell<usize> = const { Cell::new(0) };
+}
 
 pub(crate) type Document = Result<Box<dyn Val>, EvalProblem>;
 
@@ -89,7 +95,7 @@ pub(crate) fn json(payload: &[u8], projection: &Projection) -> Document {
     let text = text(payload).ok_or_else(|| invalid("JSON", payload, "it is not UTF-8"))?;
     let parse = |text: &str, nan| {
         let mut parser = serde_json::Deserializer::from_str(text);
-        let value = decode(&mut parser, projection, nan)?;
+        let value = decode(&mut parser, projection, nan, text.len())?;
         parser.end().map(|()| value)
     };
     let value = parse(text, None).or_else(|error| {
@@ -117,7 +123,7 @@ pub(crate) fn form(encoded: &[u8], projection: &Projection) -> Document {
             "it has more than {MAX_PARAMETERS} parameters"
         )));
     }
-    decode(to_json(encoded), projection, None).map_err(|reason| error(&reason))
+    decode(to_json(encoded), projection, None, encoded.len()).map_err(|reason| error(&reason))
 }
 
 /// Decodes a CBOR payload. A tag is replaced by its content.
@@ -129,10 +135,12 @@ pub(crate) fn cbor(payload: &[u8]) -> Document {
 
     impl<'de> Deserialize<'de> for Whole {
         fn deserialize<D: Deserializer<'de>>(parser: D) -> Result<Self, D::Error> {
-            decode(parser, &Projection::Whole, None).map(Self)
+            // It cannot be given the size either.
+            decode(parser, &Projection::Whole, None, CBOR_BYTES.get()).map(Self)
         }
     }
 
+    CBOR_BYTES.set(payload.len());
     let mut rest = payload;
     let reason = match ciborium::from_reader::<Whole, _>(&mut rest) {
         Ok(Whole(value)) if rest.is_empty() => return Ok(value),
@@ -158,12 +166,16 @@ fn decode<'de, D: Deserializer<'de>>(
     parser: D,
     projection: &Projection,
     nan: Option<f64>,
+    payload_bytes: usize,
 ) -> Result<Box<dyn Val>, D::Error> {
     let decoder = Decoder {
         projection: Some(projection),
         depth: 0,
         nan,
-        values: &Cell::new(0),
+        progress: &Progress {
+            payload_bytes,
+            values: Cell::new(0),
+        },
     };
     Ok(decoder
         .deserialize(parser)?
@@ -177,8 +189,13 @@ struct Decoder<'a> {
     depth: usize,
     /// The number that stands for NaN.
     nan: Option<f64>,
-    /// The number of values that were built from this payload.
-    values: &'a Cell<usize>,
+    progress: &'a Progress,
+}
+
+/// The size of a payload, and the number of values that were built from it.
+struct Progress {
+    payload_bytes: usize,
+    values: Cell<usize>,
 }
 
 type Decoded<E> = Result<Option<Box<dyn Val>>, E>;
@@ -188,7 +205,12 @@ impl<'a> Decoder<'a> {
         if self.projection.is_none() {
             return Ok(None);
         }
-        if self.values.replace(self.values.get() + 1) >= MAX_VALUES {
+        let values = self.progress.values.get();
+        self.progress.values.set(values + 1);
+        if values == FREE_VALUES {
+            reserve_for_payload(self.progress.payload_bytes);
+        }
+        if values >= MAX_VALUES {
             return Err(E::custom(format_args!(
                 "it has more than {MAX_VALUES} values"
             )));

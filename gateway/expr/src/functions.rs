@@ -16,6 +16,7 @@ use regex::{Regex, RegexBuilder};
 
 use crate::error::{CompileProblem, shorten};
 use crate::library::{double, integer};
+use crate::memory::{FREE_STEPS, reserve_for_steps};
 use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, library, order, time};
 
 /// `@charge(value, factor)` spends `factor` steps per part of `value`, and returns `value`.
@@ -256,6 +257,11 @@ pub fn steps_on_thread() -> u64 {
 fn spend(steps: u64) -> Result<(), ExecutionError> {
     let left = STEPS_LEFT.get().and_then(|left| left.checked_sub(steps));
     STEPS_LEFT.set(left);
+    if let Some(left) = left
+        && MAX_STEPS - left > FREE_STEPS
+    {
+        reserve_for_steps(MAX_STEPS - left);
+    }
     left.map(drop)
         .ok_or_else(|| ExecutionError::InternalError("out of steps".to_owned()))
 }

@@ -17,6 +17,7 @@
 //! | `document` | decodes JSON and CBOR payloads |
 //! | `protobuf` | decodes and encodes Protocol Buffers |
 //! | `scope` | provides the variables of one message |
+//! | `memory` | bounds the memory for the values of all threads |
 //! | `failure` | finds the fields on which an expression has failed |
 //! | `output` | encodes results |
 //! | `split` | builds the parts of a message |
@@ -34,6 +35,7 @@ pub mod fuzzing;
 mod interpreter;
 mod library;
 mod lookup;
+mod memory;
 mod order;
 mod output;
 mod pipeline;
@@ -53,6 +55,7 @@ pub use expression::Expression;
 pub use functions::steps_on_thread;
 pub use interpreter::THREAD_STACK_BYTES;
 pub use lookup::Lookup;
+pub use memory::set_memory_limit;
 pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
 pub use protobuf::{DescriptorError, MessageType};
 pub use reply::ReplyTransform;

@@ -20,6 +20,7 @@ use prost_reflect::{
 use crate::document::{Document, invalid};
 use crate::error::{EvalProblem, shorten};
 use crate::library::{double, integer, unsigned, widen};
+use crate::memory::{FREE_VALUES, reserve_for_payload};
 use crate::output::unwrap_optional;
 use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
 
@@ -65,7 +66,11 @@ impl MessageType {
     pub(crate) fn decode(&self, payload: &[u8]) -> Document {
         let decode = || {
             // The library's memory is not limited, and two bytes can make a message.
-            count_values(&self.0, payload, 0, &mut 0)?;
+            let mut values = 0;
+            count_values(&self.0, payload, 0, &mut values)?;
+            if values > FREE_VALUES {
+                reserve_for_payload(payload.len());
+            }
             let message = DynamicMessage::decode(self.0.clone(), payload);
             Ok(read_message(&message.map_err(|error| error.to_string())?))
         };

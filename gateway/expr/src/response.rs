@@ -12,6 +12,7 @@ use crate::document::{self, Document};
 use crate::error::{CompileError, EvalProblem};
 use crate::functions::{ENV, with_step_limit};
 use crate::interpreter::interpret;
+use crate::memory::Evaluation;
 use crate::{Expression, output};
 
 /// The status of an answer that does not say whether the message or the server is at fault.
@@ -51,6 +52,7 @@ impl ResponseEvaluator for OutcomeExpression {
         if !is_success && !self.reads("status") {
             return vec![failed(String::new())];
         }
+        let _evaluation = Evaluation::begin();
         let fields = self.0.0.reads.field("response");
         let json = fields.map(|fields| document::json(body, fields));
         let text = String::from_utf8_lossy(if self.reads("body") { body } else { b"" });

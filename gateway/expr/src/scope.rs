@@ -17,6 +17,7 @@ use crate::document::{self, Document, Projection};
 use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
 use crate::interpreter::interpret;
+use crate::memory::Evaluation;
 use crate::{Expression, Lookup, MessageType, REQUEST_PREFIX, failure, time};
 
 /// The variables of one message. Each is built when an expression first reads it.
@@ -41,10 +42,12 @@ pub(crate) struct Scope<'a> {
     claims: OnceLock<Document>,
     segments: OnceLock<CelList<'static>>,
     headers: OnceLock<CelMap<'a>>,
+    /// The last field, so that it is dropped after the values.
+    _evaluation: Evaluation,
 }
 
 impl<'a> Scope<'a> {
-    pub(crate) const fn new(
+    pub(crate) fn new(
         envelope: &'a Envelope,
         reads: &'a Projection,
         field_names: &'a [&'static str],
@@ -68,6 +71,7 @@ impl<'a> Scope<'a> {
             claims: OnceLock::new(),
             segments: OnceLock::new(),
             headers: OnceLock::new(),
+            _evaluation: Evaluation::begin(),
         }
     }
 

@@ -59,6 +59,11 @@ struct Sources {
 pub struct PreparedCredentials(Sources);
 
 impl Credentials {
+    /// Limits the memory of concurrent password checks, in bytes. One check at a time may exceed it.
+    pub fn set_memory_limit(&self, bytes: u64) {
+        self.passwords.set_memory_limit(bytes);
+    }
+
     /// Reads the files of the next configuration. This blocks.
     ///
     /// # Errors

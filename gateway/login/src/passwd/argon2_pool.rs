@@ -6,14 +6,17 @@
 use argon2::password_hash::phc::{Output, PasswordHash};
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use parking_lot::Mutex;
+use weida_engine::adapter::BlockingBudget;
 
 /// Size of the largest pooled buffer, in 1 KiB blocks. The default parameters need 19 MiB.
 const MAX_POOLED_BLOCKS: usize = 32 * 1024;
 
-/// A pool of idle argon2 buffers. Its size is bounded by the caller's concurrency limit.
+/// A pool of idle argon2 buffers. It has as many as were in use at once.
 #[derive(Default)]
 pub(super) struct Argon2Pool {
     idle: Mutex<Vec<Vec<Block>>>,
+    /// Bounds the buffers in use. A small container can have many cores.
+    pub(super) budget: BlockingBudget,
 }
 
 impl Argon2Pool {
@@ -27,6 +30,7 @@ impl Argon2Pool {
         else {
             return false;
         };
+        let _share = self.budget.take(params.block_count() * Block::SIZE);
         let mut blocks = self.take(params.block_count());
         let argon = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
         let output = &mut [0; Output::MAX_LENGTH][..expected.len()];

@@ -53,6 +53,10 @@ impl Default for PasswordChecker {
 }
 
 impl PasswordChecker {
+    pub(crate) fn set_memory_limit(&self, bytes: u64) {
+        self.pool.budget.set_limit(bytes);
+    }
+
     /// Returns whether the password that was sent for `user` matches `hash`, which is `None` for an
     /// unknown user. A refusal has checked one hash of each cost, so it takes the same time for all.
     ///

@@ -1,0 +1,125 @@
+//! Bounds the memory for the values of all expressions that run in the process.
+//!
+//! A value takes up to a hundred times as much memory as its text in a payload. An evaluation that
+//! stays small uses no shared state. One that grows takes a share of the budget, and waits for it
+//! if necessary, so that no message fails because of others.
+
+use std::cell::{Cell, RefCell};
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::Semaphore;
+use tokio::task::block_in_place;
+use weida_engine::adapter::{BlockingBudget, BudgetShare};
+
+/// An evaluation needs no share for this many decoded values, or this many steps.
+pub(crate) const FREE_VALUES: usize = 4096;
+pub(crate) const FREE_STEPS: u64 = 32_768;
+/// The memory for each byte of a payload, including one copy of its values, and for each step.
+const BYTES_PER_PAYLOAD_BYTE: usize = 128;
+const BYTES_PER_STEP: usize = 64;
+/// The memory at which the limits for values and steps end an evaluation.
+const MAX_BYTES: usize = 100 << 20;
+/// The most threads that wait in addition to the runtime's workers.
+const MAX_EXTRA_THREADS: usize = 16;
+
+static BUDGET: BlockingBudget = BlockingBudget::new();
+static EXTRA_THREADS: Semaphore = Semaphore::const_new(MAX_EXTRA_THREADS);
+
+thread_local! {
+    /// The number of [`Evaluation`]s on this thread. The interpreter passes no state to functions.
+    static DEPTH: Cell<usize> = const { Cell::new(0) };
+    static SHARE: RefCell<Option<BudgetShare<'static>>> = const { RefCell::new(None) };
+}
+
+/// Limits the memory for the values of large messages in the whole process, in bytes. One message
+/// at a time may exceed it. By default there is no limit.
+pub fn set_memory_limit(bytes: u64) {
+    BUDGET.set_limit(bytes);
+}
+
+/// Keeps the thread's share. It must be dropped after the values, and on the same thread.
+pub(crate) struct Evaluation(());
+
+impl Evaluation {
+    pub(crate) fn begin() -> Self {
+        DEPTH.set(DEPTH.get() + 1);
+        Self(())
+    }
+}
+
+impl Drop for Evaluation {
+    fn drop(&mut self) {
+        DEPTH.set(DEPTH.get() - 1);
+        if DEPTH.get() == 0 {
+            SHARE.set(None);
+        }
+    }
+}
+
+/// Waits until the evaluation may decode a payload of `bytes`.
+pub(crate) fn reserve_for_payload(bytes: usize) {
+    reserve(bytes.saturating_mul(BYTES_PER_PAYLOAD_BYTE));
+}
+
+/// Waits until the evaluation may have taken that many `steps`.
+pub(crate) fn reserve_for_steps(steps: u64) {
+    // With this rounding, a loop waits only a few times.
+    let steps = usize::try_from(steps.next_power_of_two()).unwrap_or(usize::MAX);
+    reserve(steps.saturating_mul(BYTES_PER_STEP));
+}
+
+fn held() -> usize {
+    SHARE.with_borrow(|share| share.as_ref().map_or(0, BudgetShare::bytes))
+}
+
+fn reserve(bytes: usize) {
+    let bytes = bytes.min(MAX_BYTES);
+    // A table of the configuration is decoded outside an evaluation.
+    if bytes <= held() || DEPTH.get() == 0 {
+        return;
+    }
+    // Two threads that kept their shares could wait for each other.
+    SHARE.set(None);
+    SHARE.set(Some(BUDGET.try_take(bytes).unwrap_or_else(|| wait(bytes))));
+}
+
+/// Waits for a share, and lets another thread run the worker's other tasks meanwhile.
+fn wait(bytes: usize) -> BudgetShare<'static> {
+    let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
+    if matches!(flavor, Ok(RuntimeFlavor::MultiThread))
+        && let Ok(_thread) = EXTRA_THREADS.try_acquire()
+    {
+        block_in_place(|| BUDGET.take(bytes))
+    } else {
+        BUDGET.take(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+    use weida_engine::{Envelope, Topic, WEIDA};
+
+    use super::*;
+    use crate::Expression;
+    use crate::scope::Scope;
+
+    #[test]
+    fn only_an_evaluation_with_many_values_or_steps_takes_a_share() {
+        for (text, elements, takes_share) in [
+            ("json.merge({'site': 'ulm'})", 100, false),
+            ("json.merge({'site': 'ulm'})", 5000, true),
+            ("json.id", 5000, false),
+            ("json.all.map(a, json.all.map(b, a + b))", 100, true),
+        ] {
+            let payload = format!(r#"{{"id": 7, "all": {:?}}}"#, vec![1; elements]);
+            let envelope = Envelope::new(Topic::new(&WEIDA, "a"), payload.into(), Instant::now());
+            let expression = Expression::compile(text).unwrap();
+            let scope = Scope::new(&envelope, &expression.0.reads, &[], None, None);
+            scope.evaluate(&expression, |_| Ok(())).unwrap();
+            assert_eq!(held() > 0, takes_share, "{text} {elements}");
+            drop(scope);
+            assert_eq!(held(), 0);
+        }
+    }
+}
