@@ -102,7 +102,7 @@ pub(crate) struct SinkConfig {
     /// Maximum number of durable subscriptions. The default is 10,000.
     pub(crate) max_subscriptions: Option<Count<1, 100_000>>,
     /// How long a durable subscription may have no consumer before it is deleted with its messages.
-    /// The default is 7 days.
+    /// By default it is kept until its room is needed, and for at least 7 days.
     pub(crate) subscription_expiry: Option<Time<SECOND, YEAR>>,
 }
 

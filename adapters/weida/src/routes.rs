@@ -224,8 +224,8 @@ impl ActiveRoutes {
     }
 
     /// Lets the queues of stalled sites give way.
-    pub(crate) fn limit_stalled_sites(&self) {
-        self.queues.limit_stalled_sites();
+    pub(crate) fn divide_room(&self) {
+        self.queues.divide_room();
     }
 
     fn start_sources(

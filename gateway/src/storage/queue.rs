@@ -19,7 +19,7 @@ use super::route_storage::RouteStorage;
 
 /// Limits of one page of the index.
 const PAGE_ROWS: usize = 4096;
-const PAGE_BYTES: usize = 8 << 20;
+const PAGE_BYTES: usize = 1 << 20;
 /// Subscriptions per scan.
 const SCAN_ROWS: usize = 256;
 

@@ -19,6 +19,7 @@
 //! | Which peers may produce and consume | [`Host`] | [`weida::Listener`], which allows all its peers |
 //! | The type of a message, and its wire format | [`Codec`] | [`RawCodec`] |
 
+mod budget;
 mod codec;
 mod endpoint;
 mod message;
@@ -28,6 +29,7 @@ mod store;
 #[doc(hidden)]
 pub mod transfer;
 
+pub use self::budget::{ReadBudget, Reservation};
 pub use self::codec::{Codec, Outgoing, ProducerSequence, ReadError, RefusalAction};
 pub use self::endpoint::{
     ConsumeError, Host, Inlet, InletResult, LocalConsumer, LocalDelivery,

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use weida::Acknowledgement;
 
 pub use self::admin::{QueueCounters, WrongReader};
+use crate::budget::ReadBudget;
 use crate::codec::Codec;
 use crate::message::{Message, RawCodec};
 use crate::state::{OfferError, QueueLimits, QueueState};
@@ -61,6 +62,8 @@ pub struct Queue<C: Codec = RawCodec> {
     loaded: CancellationToken,
     /// Bounds the messages that are in memory to be dead-lettered.
     pub(crate) dead_letter_permits: Semaphore,
+    pub(crate) delivery_budget: Mutex<ReadBudget>,
+    dead_letter_budget: Mutex<ReadBudget>,
     pub(crate) counters: QueueCounters,
     /// The latest one that an endpoint has found.
     pub(crate) wrong_reader: Mutex<Option<WrongReader>>,
@@ -105,6 +108,8 @@ impl<C: Codec> Queue<C> {
             subscriptions: watch::Sender::default(),
             loaded: CancellationToken::new(),
             dead_letter_permits: Semaphore::new(MAX_DEAD_LETTERING),
+            delivery_budget: Mutex::default(),
+            dead_letter_budget: Mutex::default(),
             counters: QueueCounters::default(),
             wrong_reader: Mutex::default(),
         })

@@ -8,6 +8,7 @@
 //!                                     └──── requeue ─────┘
 //! ```
 
+mod absence;
 mod backoff;
 mod dispatch;
 mod evidence;
@@ -46,7 +47,7 @@ pub(crate) type GroupId = u64;
 /// The only group of a plain queue.
 pub(crate) const SHARED_GROUP: GroupId = 0;
 /// The subscription that holds the messages of those whose records were lost. It has no filter and
-/// no consumer, and expires like any other.
+/// no consumer, and ends like any other.
 const UNCLAIMED_GROUP: GroupId = GroupId::MAX;
 
 /// The limits and retry settings of a queue.
@@ -62,8 +63,11 @@ pub struct QueueLimits {
     /// Maximum number of durable subscriptions. Defaults to 10,000.
     #[default(10_000)]
     pub max_subscriptions: usize,
-    /// How long a subscription may have no consumer before it is deleted. Defaults to 7 days.
-    #[default(Duration::from_secs(7 * 24 * 3600))]
+    /// How long a subscription may have no consumer before it is deleted.
+    ///
+    /// With the default, [`Duration::MAX`], it is kept until its room is needed. It can then be
+    /// [evicted](crate::Queue::evict_subscription) if it has had no consumer for seven days.
+    #[default(Duration::MAX)]
     pub expiry: Duration,
     /// How often consumers may requeue a message before it is dead-lettered. A requeue counts only
     /// if another message has succeeded since the previous one. Defaults to 16.
@@ -176,7 +180,7 @@ pub struct QueueStats {
     pub consumers: u64,
     /// The time since the oldest message was received.
     pub oldest_age: Option<Duration>,
-    /// Messages lost to `drop_oldest`, to the expiry of a subscription, or to damage.
+    /// Messages lost to `drop_oldest`, to the expiry or eviction of a subscription, or to damage.
     pub dropped: u64,
     /// Messages that were dead-lettered or dropped to make room.
     pub overflowed: u64,
@@ -204,6 +208,10 @@ pub(crate) struct QueueState<C: Codec> {
     has_overflow: bool,
     /// The size above which a plain queue [gives way](Self::give_way), and its `active_at` then.
     giving_way: Option<(u64, Instant)>,
+    /// See [`Queue::limit_index`](crate::Queue::limit_index).
+    max_indexed: u64,
+    /// The subscriptions that were evicted and have not been reported yet.
+    evicted: Vec<SubscriptionInfo>,
     producers: ProducerTable,
     /// The messages below this sequence number may have been delivered before the last start.
     restored_end: u64,
@@ -237,6 +245,8 @@ impl<C: Codec> QueueState<C> {
             overfull: BTreeSet::new(),
             has_overflow: false,
             giving_way: None,
+            max_indexed: u64::MAX,
+            evicted: Vec::new(),
             producers: ProducerTable::default(),
             restored_end: 0,
             has_lost_subscription: false,
@@ -349,8 +359,8 @@ impl<C: Codec> QueueState<C> {
     /// Returns whether a plain queue refuses messages now. If so, it signals when it has room.
     pub(crate) fn is_full(&mut self) -> bool {
         let shared = self.groups.get(&SHARED_GROUP);
-        let is_full =
-            self.is_store_failing || shared.is_some_and(|group| group.is_full(&self.limits));
+        let is_full = self.is_store_failing
+            || shared.is_some_and(|group| group.is_full(&self.limits) || self.is_index_full());
         self.has_refused |= is_full;
         is_full
     }
@@ -406,10 +416,11 @@ impl<C: Codec> QueueState<C> {
 
     /// Removes a group's copy of a message that the group no longer lists.
     fn remove(&mut self, id: GroupId, seq: u64) {
+        let was_index_full = self.is_index_full();
         let size = self.log.release(seq);
         let limits = self.current_limits();
         if let Some(group) = self.groups.get_mut(&id) {
-            let was_full = group.is_full(&limits);
+            let was_full = was_index_full || group.is_full(&limits);
             group.remove(seq, size);
             if group.owner.is_some() {
                 self.unsaved.insert(id);
@@ -464,6 +475,12 @@ impl<C: Codec> QueueState<C> {
     /// Returns the number and the size of the stored messages.
     pub(crate) fn size(&self) -> (u64, u64) {
         (self.log.len(), self.log.bytes)
+    }
+
+    /// Returns the size of these messages.
+    pub(crate) fn bytes_of(&self, seqs: &[u64]) -> u64 {
+        let rows = seqs.iter().filter_map(|seq| self.log.row(*seq));
+        rows.map(|row| u64::from(row.size)).sum()
     }
 
     /// Returns the figures of the whole path.

@@ -51,6 +51,8 @@ pub enum IncidentKind {
     SubscriberQueueFull,
     /// A full durable subscription has given up messages.
     SubscriptionFull,
+    /// Durable subscriptions without a consumer were deleted to make room.
+    SubscriptionsEvicted,
 }
 
 /// Events that raise an alarm. The alarm clears some time after `count` last changed, or

@@ -44,10 +44,12 @@ pub struct QueueInfo {
     pub consumers: u64,
     /// Time since the gateway received the oldest message.
     pub oldest_age_seconds: Option<f64>,
-    /// For a subscription without a consumer, the time until it is deleted.
+    /// For a subscription without a consumer, how long it has had none while the gateway ran.
+    pub absent_seconds: Option<u64>,
+    /// For a subscription without a consumer, the time until `subscription_expiry` deletes it.
     pub expires_in_seconds: Option<u64>,
-    /// Messages lost since startup, because a subscription was full or expired, or because they
-    /// could not be read from the store.
+    /// Messages lost since startup, because a subscription was full, expired or evicted, or because
+    /// they could not be read from the store.
     pub dropped: u64,
 }
 

@@ -14,7 +14,7 @@ pub enum LossCause {
     Tick,
     /// It was a dead letter, and made room for a newer one.
     DeadLetterEvicted,
-    /// A durable queue or subscription was full, expired or could not read it.
+    /// A durable queue or subscription was full, expired or evicted, or could not read it.
     DiscardedByQueue,
     /// It waited in a stored session that expired or was evicted.
     SessionEnded,

@@ -138,7 +138,7 @@ impl ComponentState {
 
     fn sample_links(&self) {
         let routes = &self.active.lock().routes;
-        routes.limit_stalled_sites();
+        routes.divide_room();
         self.process.shared::<Peers>().set_links(Links {
             sites: self.sites.sample(&routes.backlogs(), &self.site_metrics),
             hubs: routes.hubs(),

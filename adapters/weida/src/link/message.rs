@@ -36,7 +36,7 @@ const SEVERAL_REPLIES: u8 = 1 << 7;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Encoded {
     pub(super) head: Bytes,
-    pub(super) payload: Bytes,
+    pub(crate) payload: Bytes,
     /// Messages with the same key arrive in order.
     pub(crate) key: Option<u64>,
     pub(super) arrival: u64,

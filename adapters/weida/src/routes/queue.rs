@@ -6,6 +6,7 @@
 
 mod admin;
 mod host;
+mod room;
 mod sink;
 mod stalled;
 mod store;
@@ -35,6 +36,7 @@ use weida_engine::{
 
 use self::admin::QueueMetrics;
 use self::host::QueueHost;
+use self::room::QueueMemory;
 use self::sink::QueueSink;
 use self::stalled::SiteQueue;
 use self::store::GatewayStore;
@@ -343,8 +345,9 @@ impl QueueChanges {
 }
 
 impl QueueConfig {
-    /// Returns the limits. Each comes from the first route that sets it.
-    fn limits(&self) -> QueueLimits {
+    /// Returns the limits. Each comes from the first route that sets it. The queue and its siblings
+    /// may cache at most `cache_bytes`.
+    fn limits(&self, cache_bytes: u64) -> QueueLimits {
         let sinks = || self.routes.iter().map(|(_, sink)| sink);
         let settings = self.routes[0].0.settings();
         let max_messages = sinks().find_map(|sink| sink.max_messages);
@@ -360,7 +363,7 @@ impl QueueConfig {
         limits.expiry = expiry.map_or(default.expiry, |time| time.get());
         limits.max_attempts = settings.max_attempts;
         limits.backoff = settings.backoff;
-        limits.cache_bytes = default.cache_bytes / self.siblings;
+        limits.cache_bytes = default.cache_bytes.min(cache_bytes) / self.siblings;
         limits.drop_oldest = (self.routes.iter())
             .all(|(route, _)| route.settings().overflow == Overflow::DropOldest);
         limits
@@ -377,7 +380,7 @@ pub(crate) struct ActiveQueues {
     /// For each path, a channel that is open while routes have yet to register subscriptions there.
     registrations: HashMap<String, watch::Sender<()>>,
     pub(super) served: Vec<ServedQueue>,
-    memory_high: Option<u64>,
+    memory: QueueMemory,
 }
 
 struct ActiveQueue {
@@ -407,6 +410,9 @@ impl ActiveQueues {
                 .retain(|listener, _| is_configured && has_listener(listener));
             !active.ended.is_cancelled()
         });
+        let has_route = |id: &RouteId| changes.routes.contains(id);
+        self.memory.configure(changes.memory_high, has_route);
+        let cache_bytes = self.memory.cache_bytes(changes.routes.len() as u64);
         let mut listed = Vec::new();
         let mut served = Vec::new();
         let mut by_route = HashMap::<RouteId, HashMap<_, _>>::new();
@@ -421,7 +427,8 @@ impl ActiveQueues {
             });
             let Some(lease) = lease else { continue };
             let first = config.inlet.as_ref().unwrap_or(&config.routes[0].0);
-            lease.queue.set_limits(config.limits());
+            lease.queue.set_limits(config.limits(cache_bytes));
+            self.memory.share_with(&lease.queue, first.id());
             *lease.store.routes.lock() =
                 Vec::from_iter(config.routes.iter().map(|(route, _)| Arc::clone(route)));
             listed.push(Arc::downgrade(&lease) as Weak<dyn QueueControl>);
@@ -474,7 +481,6 @@ impl ActiveQueues {
         }
         changes.listed.set(listed);
         self.served = served;
-        self.memory_high = changes.memory_high;
         self.by_route.retain(|id, _| changes.routes.contains(id));
         self.resyncs.retain(|id, _| changes.routes.contains(id));
         for sink in changes.sinks {
@@ -521,16 +527,20 @@ impl ActiveQueues {
         backlogs
     }
 
-    /// Lets the queues of stalled sites give way. Call this every second.
-    pub(crate) fn limit_stalled_sites(&self) {
-        let of_sites = self.served.iter().filter(|served| served.is_for_one_peer);
-        let leases = of_sites.map(|served| &served.lease);
-        let Some(first) = leases.clone().next() else {
+    /// Divides the store and the memory among the queues, and lets those of stalled sites give way.
+    /// Call this every second.
+    pub(crate) fn divide_room(&self) {
+        let Some(first) = self.served.first() else {
             return;
         };
-        let (used, capacity) = first.store.storage.store_usage().unwrap_or((0, u64::MAX));
+        let usage = first.lease.store.storage.store_usage();
+        let (used, capacity) = usage.unwrap_or((0, u64::MAX));
+        let all = Vec::from_iter(self.served.iter().map(|served| &*served.lease.queue));
+        self.memory.divide(&all, used, capacity);
+        let of_sites = self.served.iter().filter(|served| served.is_for_one_peer);
+        let leases = of_sites.map(|served| &served.lease);
         let queues = Vec::from_iter(leases.clone().map(|lease| lease.sample_site()));
-        for (lease, limit) in leases.zip(stalled::limits(&queues, used, capacity, self.memory_high))
+        for (lease, limit) in leases.zip(stalled::limits(&queues, used, capacity, self.memory.high))
         {
             lease.queue.give_way(limit);
         }
@@ -549,11 +559,12 @@ impl ActiveQueues {
         let store = Arc::new(GatewayStore {
             path: Arc::clone(&config.path),
             storage,
+            reads: Arc::clone(&self.memory.reads),
             routes: Mutex::default(),
             has_timeouts: false.into(),
         });
         let shared_store = Arc::<GatewayStore>::clone(&store);
-        let queue = Queue::with_codec(&config.path, config.kind, config.limits(), shared_store);
+        let queue = Queue::with_codec(&config.path, config.kind, config.limits(0), shared_store);
         let lease = Arc::new(QueueLease {
             queue: Arc::clone(&queue),
             consumers: Mutex::new(Consumers {
@@ -598,6 +609,15 @@ impl ActiveQueues {
             subject: Arc::clone(&lease.store.path),
             message: "durable subscriptions are refused: `to.max_subscriptions` is reached".into(),
             count: lease.queue.counters().refused_subscriptions.load(Relaxed),
+        });
+        let evictions = leases.clone().map(|lease| Incident {
+            kind: IncidentKind::SubscriptionsEvicted,
+            subject: Arc::clone(&lease.store.path),
+            message:
+                "durable subscriptions without a consumer for seven days were deleted to make \
+                      room"
+                    .into(),
+            count: lease.queue.counters().evicted_subscriptions.load(Relaxed),
         });
         // In other queues, only a sender's own expiry removes messages, which is not a loss.
         let with_timeout = leases
@@ -672,6 +692,7 @@ impl ActiveQueues {
         });
         incidents
             .chain(refusals)
+            .chain(evictions)
             .chain(timeouts)
             .chain(mismatches)
             .chain(stuck)

@@ -7,11 +7,13 @@ use super::{Alarm, AlarmCode, alarm};
 
 /// The age of the oldest message from which a subscription counts as abandoned, in seconds.
 const MAX_AGE: f64 = 3600.0;
+/// The absence from which any message makes it count so, because it can be evicted, in seconds.
+const MAX_ABSENCE: u64 = 7 * 24 * 3600;
 
 /// Returns one alarm for the abandoned subscriptions among `infos`, which describe one path.
 pub(super) fn abandoned(infos: &[QueueInfo]) -> Option<Alarm> {
     let all = infos.iter().filter(|info| is_abandoned(info));
-    let fullest = all.clone().max_by_key(|info| info.bytes)?;
+    let fullest = (all.clone()).max_by_key(|info| (is_long_absent(info), info.bytes))?;
     let name = Untrusted(fullest.name.as_deref().unwrap_or_default());
     let others = match all.count() - 1 {
         0 => String::new(),
@@ -22,7 +24,15 @@ pub(super) fn abandoned(infos: &[QueueInfo]) -> Option<Alarm> {
         fullest.messages
     );
     let path = fullest.parent.as_deref()?;
-    Some(alarm(AlarmCode::SubscriptionAbandoned, path, message))
+    let remedy = format!(
+        "Start its consumer, or delete it with `weida-gateway queues delete {}`.",
+        fullest.path
+    );
+    Some(alarm(AlarmCode::SubscriptionAbandoned, path, message).with_remedy(&remedy))
+}
+
+fn is_long_absent(info: &QueueInfo) -> bool {
+    info.messages > 0 && info.absent_seconds >= Some(MAX_ABSENCE)
 }
 
 fn is_abandoned(info: &QueueInfo) -> bool {
@@ -30,7 +40,7 @@ fn is_abandoned(info: &QueueInfo) -> bool {
         info.bytes >= info.max_bytes.div_ceil(2) || info.messages >= info.max_messages.div_ceil(2);
     info.kind == QueueKind::Subscription
         && info.consumers == 0
-        && (is_half_full || info.oldest_age_seconds >= Some(MAX_AGE))
+        && (is_half_full || is_long_absent(info) || info.oldest_age_seconds >= Some(MAX_AGE))
 }
 
 #[cfg(test)]
@@ -39,13 +49,17 @@ mod tests {
 
     #[test]
     fn subscription_without_a_consumer_is_named_once_it_is_half_full_or_old() {
-        for (consumers, messages, age, is_raised) in [
-            (0, 49, 60.0, false),
-            (0, 50, 60.0, true),
-            (0, 1, MAX_AGE, true),
-            (1, 99, MAX_AGE, false),
+        for (consumers, messages, age, absent_seconds, is_raised) in [
+            (0, 49, 60.0, Some(60), false),
+            (0, 50, 60.0, Some(60), true),
+            (0, 1, MAX_AGE, Some(60), true),
+            (0, 1, 60.0, Some(MAX_ABSENCE), true),
+            (0, 0, 0.0, Some(MAX_ABSENCE), false),
+            (1, 99, MAX_AGE, None, false),
         ] {
             let info = QueueInfo {
+                path: "/4f".into(),
+                absent_seconds,
                 kind: QueueKind::Subscription,
                 parent: Some("/prices".into()),
                 name: Some("till".into()),
@@ -56,7 +70,9 @@ mod tests {
                 oldest_age_seconds: Some(age),
                 ..QueueInfo::default()
             };
-            let names_it = abandoned(&[info]).is_some_and(|alarm| alarm.message.contains("till"));
+            let names_it = abandoned(&[info]).is_some_and(|alarm| {
+                alarm.message.contains("till") && alarm.remedy.contains("queues delete /4f`")
+            });
             assert_eq!(names_it, is_raised, "{consumers} {messages} {age}");
         }
     }

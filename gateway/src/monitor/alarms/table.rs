@@ -131,6 +131,7 @@ impl AlarmCode {
             IncidentKind::SiteQueueFull => Self::SiteQueueFull,
             IncidentKind::SubscriberQueueFull => Self::SubscriberQueueFull,
             IncidentKind::SubscriptionFull => Self::SubscriptionFull,
+            IncidentKind::SubscriptionsEvicted => Self::SubscriptionsEvicted,
         }
     }
 }
@@ -318,10 +319,18 @@ alarms! {
     SubscriptionAbandoned = warning(
         "subscription_abandoned",
         "A durable subscription has no consumer, and is half full or has a message that is an hour \
-         old.",
+         old. After seven days without a consumer, any message raises it.",
         "Start its consumer, or delete the subscription. `weida-gateway queues list` shows it.",
     )
     .after(30),
+    SubscriptionsEvicted = warning(
+        "subscriptions_evicted",
+        "Durable subscriptions without a consumer for seven days were \
+         [deleted](../guides/queues.md#limits) with their messages, because their room was needed.",
+        "The log names them (`QUE011`). To keep more, raise `to.max_subscriptions`, \
+         `store.max_bytes` or `limits.memory_high`.",
+    )
+    .lasting(10 * 60),
     ConsumerStuck = warning(
         "consumer_stuck",
         "A program that consumes a queue has held several messages for two minutes without \

@@ -750,3 +750,48 @@ async fn hung_worker_raises_an_alarm_until_it_makes_progress() {
     }
     assert_eq!(gateway.sample_alarm("consumer_stuck"), None);
 }
+
+#[tokio::test]
+async fn absent_subscription_stays_until_its_place_is_needed() {
+    let route = EVENTS.replace("'subscriptions'", "'subscriptions', max_subscriptions = 1");
+    let gateway = TestTopology::start_with_store(&format!("{route}{ANY_PEER}")).await;
+    let subscribe = async |name: &str| {
+        let peer = Peer::new();
+        let mut options = ConsumerOptions::default();
+        options.durable_name = Some(name.to_owned());
+        let tls = peer.client_tls(&gateway);
+        let consumer = peer.runtime.queue_consumer(tls, options);
+        consumer.connect(&gateway.url("/events")).await?;
+        consumer.close().await;
+        Ok::<_, Error>(peer)
+    };
+    let alarm = async |code: &str| {
+        for _ in 0..100 {
+            skip_time(Duration::from_secs(5)).await;
+            if let Some(alarm) = gateway.sample_alarm(code) {
+                return alarm;
+            }
+        }
+        panic!("{code} was not raised");
+    };
+    let owner = subscribe("till").await.unwrap();
+    let pusher = owner.runtime.pusher(owner.client_tls(&gateway));
+    pusher.connect(&gateway.url("/in")).await.unwrap();
+    let meta = TransferMeta::default().with_topic("t");
+    pusher.send_confirmed(meta, b"1").await.unwrap();
+    assert!(matches!(subscribe("early").await, Err(Error::Rejected)));
+
+    skip_time(Duration::from_hours(2)).await;
+    alarm("subscription_abandoned").await;
+    skip_time(Duration::from_hours(8 * 24)).await;
+    let abandoned = alarm("subscription_abandoned").await;
+    assert!(abandoned.message.contains("till"), "{abandoned:?}");
+    assert!(
+        abandoned.remedy.contains("queues delete /"),
+        "{abandoned:?}"
+    );
+    assert_eq!(gateway.sample_alarm("subscriptions_evicted"), None);
+
+    subscribe("late").await.unwrap();
+    assert_eq!(alarm("subscriptions_evicted").await.subject, "/events");
+}

@@ -17,6 +17,7 @@ use weida::{
 };
 use weida_core::Fingerprint;
 
+use crate::budget::{ReadAhead, Reservation};
 use crate::codec::{Codec, Outgoing, RefusalAction};
 use crate::queue::Queue;
 use crate::state::{ConsumerKey, GroupId, MAX_BACKOFF, Notice, Takeover, Verdict, Work};
@@ -53,6 +54,9 @@ pub struct LocalDelivery<M> {
     /// Acknowledges the message, or refuses it with a code for [`Codec::refusal_action`]. Dropping
     /// this returns the message without counting an attempt.
     pub result: oneshot::Sender<Result<(), u64>>,
+    /// The message's part of the queue's [`ReadBudget`](crate::ReadBudget). Drop this when the
+    /// message has left the memory, and without waiting for further messages.
+    pub memory: Reservation,
 }
 
 /// A delivery that has been written, or has ended before that.
@@ -105,18 +109,22 @@ impl<C: Codec> ConsumerTask<C> {
 
     /// Writes the assigned messages in order, until the consumer has unsubscribed or is gone.
     async fn write_all(&self, sent: mpsc::Sender<(u64, Sent)>) {
-        let next_batch = || match self.queue.state.lock().take_work(self.key) {
-            Work::Deliver(batch, notices) => Some(Some((batch, notices))),
-            Work::Finish => Some(None),
-            Work::Wait => None,
+        let reads = ReadAhead::new(self.queue.delivery_budget.lock().clone());
+        let next_batch = || {
+            let mut state = self.queue.state.lock();
+            match state.take_work(self.key, reads.batch_bytes()) {
+                Work::Deliver(batch, notices) => Some(Some((batch, notices))),
+                Work::Finish => Some(None),
+                Work::Wait => None,
+            }
         };
         while let Some((mut batch, notices)) = self.wait_for(next_batch).await {
-            if !self.queue.load_messages(&mut batch).await {
+            let Some(memory) = self.load(&mut batch, &reads).await else {
                 return;
-            }
+            };
             for ((seq, message), notice) in batch.into_iter().zip(notices) {
                 let result = match message {
-                    Some(message) => self.write(&message, notice).await,
+                    Some(message) => self.write(&message, notice, memory.clone()).await,
                     None => self.unsent(Ending::Settled(Verdict::Damaged)),
                 };
                 if sent.send((seq, result)).await.is_err() || self.is_gone() {
@@ -126,24 +134,55 @@ impl<C: Codec> ConsumerTask<C> {
         }
     }
 
+    /// Reads the messages of a batch that are not cached. Damaged ones stay `None`. Returns `None`
+    /// if the store fails, or if the consumer unsubscribes while it waits for memory.
+    async fn load(
+        &self,
+        batch: &mut [(u64, Option<Arc<C::Message>>)],
+        reads: &ReadAhead,
+    ) -> Option<Reservation> {
+        let missing = batch.iter().filter(|(_, message)| message.is_none());
+        let seqs: Vec<u64> = missing.map(|(seq, _)| *seq).collect();
+        if seqs.is_empty() {
+            return Some(Reservation::default());
+        }
+        let bytes = self.queue.state.lock().bytes_of(&seqs);
+        let has_left = || (!self.queue.state.lock().is_subscribed(self.key)).then_some(());
+        let memory = tokio::select! {
+            biased;
+            memory = reads.reserve(bytes) => memory,
+            () = self.wait_for(has_left) => return None,
+        };
+        for (row, stored) in self.queue.store.read(seqs).await.ok()? {
+            if let Some((_, message)) = batch.iter_mut().find(|(seq, _)| *seq == row) {
+                *message = Some(stored);
+            }
+        }
+        Some(memory)
+    }
+
     /// Ends a delivery that the consumer never saw, and that therefore used none of its credit.
     fn unsent(&self, ending: Ending) -> Sent {
         self.queue.state.lock().refund(self.key);
         Sent::Ended(ending)
     }
 
-    async fn write(&self, message: &Arc<C::Message>, notice: Notice) -> Sent {
+    async fn write(&self, message: &Arc<C::Message>, notice: Notice, memory: Reservation) -> Sent {
         if C::expires_at(message).is_some_and(|at| at <= Instant::now()) {
             self.queue.counters.expired.fetch_add(1, Relaxed);
             return self.unsent(Ending::Settled(Verdict::Skipped));
         }
         match &self.outlet {
-            Outlet::Peer(consumer) => self.transfer(consumer, message, notice).await,
+            Outlet::Peer(consumer) => self.transfer(consumer, message, notice, memory).await,
             Outlet::Local(deliveries) => {
                 let (result, settled) = oneshot::channel();
-                let message = Arc::clone(message);
+                let delivery = LocalDelivery {
+                    message: Arc::clone(message),
+                    result,
+                    memory,
+                };
                 // A failure drops the delivery, which returns it.
-                drop(deliveries.send(LocalDelivery { message, result }).await);
+                drop(deliveries.send(delivery).await);
                 Sent::Local(settled)
             }
         }
@@ -156,7 +195,13 @@ impl<C: Codec> ConsumerTask<C> {
         }
     }
 
-    async fn transfer(&self, consumer: &Consumer, message: &C::Message, notice: Notice) -> Sent {
+    async fn transfer(
+        &self,
+        consumer: &Consumer,
+        message: &C::Message,
+        notice: Notice,
+        memory: Reservation,
+    ) -> Sent {
         let Some(outgoing) = C::encode(message) else {
             return self.unsent(Ending::Rejected(DeadLetterCause::Unencodable));
         };
@@ -189,7 +234,7 @@ impl<C: Codec> ConsumerTask<C> {
             Err(_) => return self.unsent(Ending::Settled(Verdict::Released)),
         };
         let cursors = transfer.cursors();
-        let written = transfer.write_chunk(payload).await;
+        let written = transfer.write_chunk(memory.attach(payload)).await;
         match (written.and_then(|()| transfer.finish()), cursors) {
             (Ok(_receipt), Some(cursors)) => Sent::Written(cursors, bytes),
             // A consumer that stops the stream may still report why.
@@ -346,27 +391,6 @@ fn poison(verdict: Verdict, attempts: u32) -> DeadLetterCause {
 impl<C: Codec> Drop for ConsumerTask<C> {
     fn drop(&mut self) {
         self.queue.update(|state, _| state.detach(self.key));
-    }
-}
-
-impl<C: Codec> Queue<C> {
-    /// Reads the messages of `batch` that are `None`. Damaged ones stay `None`. Returns `false` if
-    /// the store is closed.
-    async fn load_messages(&self, batch: &mut [(u64, Option<Arc<C::Message>>)]) -> bool {
-        let missing = batch.iter().filter(|(_, message)| message.is_none());
-        let seqs: Vec<u64> = missing.map(|(seq, _)| *seq).collect();
-        if seqs.is_empty() {
-            return true;
-        }
-        let Ok(rows) = self.store.read(seqs).await else {
-            return false;
-        };
-        for (row, stored) in rows {
-            if let Some((_, message)) = batch.iter_mut().find(|(seq, _)| *seq == row) {
-                *message = Some(stored);
-            }
-        }
-        true
     }
 }
 

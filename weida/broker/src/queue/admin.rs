@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use weida::PeerIdentity;
 
 use super::Queue;
+use crate::budget::ReadBudget;
 use crate::codec::Codec;
 use crate::state::{
     GroupId, QueueLimits, QueueStats, StuckConsumer, SubscriptionInfo, subscription_path,
@@ -28,6 +29,8 @@ pub struct QueueCounters {
     pub overflowed: AtomicU64,
     /// Durable subscriptions that were refused at `max_subscriptions`.
     pub refused_subscriptions: AtomicU64,
+    /// Durable subscriptions that were evicted, because their place or room was needed.
+    pub evicted_subscriptions: AtomicU64,
 }
 
 /// A peer that is subscribed to a queue, but cannot receive its messages. It is a plain subscriber,
@@ -76,6 +79,39 @@ impl<C: Codec> Queue<C> {
     /// keeps it within `max_bytes`. This ends with `None`, or when a consumer makes progress.
     pub fn give_way(&self, max_bytes: Option<u64>) {
         self.update(|state, _| state.give_way(max_bytes));
+    }
+
+    /// Makes the whole path refuse new messages while it has `max_messages`, whatever its limits
+    /// allow. A program with many queues can use this to divide the memory for their indexes.
+    pub fn limit_index(&self, max_messages: u64) {
+        self.update(|state, _| state.limit_index(max_messages));
+    }
+
+    /// Limits the memory for the messages that the queue reads from its store: those for its
+    /// consumers, and those that it dead-letters. By default, each consumer reads ahead by itself.
+    pub fn set_read_budgets(&self, deliveries: ReadBudget, dead_letters: ReadBudget) {
+        *self.delivery_budget.lock() = deliveries;
+        *self.dead_letter_budget.lock() = dead_letters;
+    }
+
+    /// Returns the absence of the subscription that [`evict_subscription`](Self::evict_subscription)
+    /// would delete, if there is one.
+    #[must_use]
+    pub fn evictable_absence(&self) -> Option<Duration> {
+        if !self.is_loaded() {
+            return None;
+        }
+        self.state.lock().evictable_absence()
+    }
+
+    /// Deletes the subscription with messages that has had no consumer for longest, and returns
+    /// whether there was one. That time must be at least seven days, and the queue must have no
+    /// [`expiry`](QueueLimits::expiry).
+    ///
+    /// Call this when the program runs out of disk or memory. The queue itself evicts at its limits
+    /// for the number of subscriptions, and for the messages of the whole path.
+    pub fn evict_subscription(&self) -> bool {
+        self.is_loaded() && self.update(|state, now| state.evict_for_room(now))
     }
 
     /// Returns the event counters.

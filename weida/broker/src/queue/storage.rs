@@ -199,7 +199,8 @@ impl<C: Codec> Queue<C> {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                now = expiry.tick() => {
+                _ = expiry.tick() => {
+                    let now = Instant::now();
                     let elapsed = now.saturating_duration_since(checked_at);
                     checked_at = now;
                     self.expire(elapsed, &mut dropped);
@@ -212,14 +213,15 @@ impl<C: Codec> Queue<C> {
     /// Expires messages and subscriptions, and logs the losses since `dropped` was last updated.
     fn expire(&self, elapsed: Duration, dropped: &mut u64) {
         let dropped_now = |state: &QueueState<C>, now| state.totals(now).dropped;
-        let (messages, expired) = self.update(|state, now| {
-            let messages = dropped_now(state, now) - *dropped;
+        let (lost, expired, evicted) = self.update(|state, now| {
             let stale = state.expire_messages(now) as u64;
             self.counters.expired.fetch_add(stale, Relaxed);
             let expired = state.expire(elapsed, now);
-            *dropped = dropped_now(state, now);
-            (messages, expired)
+            let before = std::mem::replace(dropped, dropped_now(state, now));
+            (*dropped - before, expired, state.take_evicted())
         });
+        let ended = expired.iter().chain(&evicted);
+        let messages = lost.saturating_sub(ended.map(|info| info.stats.messages).sum());
         if messages > 0 {
             warn!(
                 code = "QUE003",
@@ -237,6 +239,18 @@ impl<C: Codec> Queue<C> {
                 peer = info.owner.to_string(),
                 messages = info.stats.messages,
                 "durable subscription expired"
+            );
+        }
+        for info in evicted {
+            self.subscriptions.send_replace(());
+            self.counters.evicted_subscriptions.fetch_add(1, Relaxed);
+            warn!(
+                code = "QUE011",
+                path = &*self.path,
+                name = ?info.name,
+                peer = info.owner.to_string(),
+                messages = info.stats.messages,
+                "evicted a durable subscription that had no consumer for seven days"
             );
         }
     }
@@ -302,6 +316,9 @@ impl<C: Codec> Queue<C> {
         cause: DeadLetterCause,
         group: GroupId,
     ) -> Option<usize> {
+        let bytes = self.state.lock().bytes_of(&seqs);
+        let budget = self.dead_letter_budget.lock().clone();
+        let _memory = budget.reserve(bytes).await;
         let mut rows = self.store.read(seqs).await.ok()?;
         rows.sort_unstable_by_key(|(seq, _)| *seq);
         let messages: Vec<Arc<C::Message>> = rows.into_iter().map(|(_, message)| message).collect();

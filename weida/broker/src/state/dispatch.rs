@@ -19,9 +19,8 @@ pub(super) const MAX_UNSETTLED: usize = weida::ConsumerOptions::MAX_PREFETCH as 
 pub(super) const MAX_UNSETTLED_PER_CONNECTION: usize = 2048;
 /// A message that was in flight at this many connection losses is sent alone.
 const SUSPECT_AFTER: u32 = 2;
-/// Limits of the messages that a consumer's task loads at once.
+/// Maximum number of messages that a consumer's task loads at once.
 const BATCH_MESSAGES: usize = 128;
-const BATCH_BYTES: u64 = 1 << 20;
 
 /// Identifies a consumer within its queue.
 pub(crate) type ConsumerKey = u64;
@@ -274,13 +273,18 @@ impl<C: Codec> QueueState<C> {
         self.dispatch(id);
     }
 
+    pub(crate) fn is_subscribed(&self, key: ConsumerKey) -> bool {
+        let consumer = self.consumers.get(&key);
+        consumer.is_some_and(|consumer| consumer.is_subscribed)
+    }
+
     /// Returns whether a consumer's connection must be closed.
     pub(crate) fn is_evicted(&self, key: ConsumerKey) -> bool {
         let consumer = self.consumers.get(&key);
         consumer.is_none_or(|consumer| consumer.is_evicted)
     }
 
-    pub(crate) fn take_work(&mut self, key: ConsumerKey) -> Work<C::Message> {
+    pub(crate) fn take_work(&mut self, key: ConsumerKey, max_bytes: u64) -> Work<C::Message> {
         let consumer = self.consumers.get_mut(&key);
         let Some(consumer) = consumer.filter(|consumer| consumer.is_subscribed) else {
             return Work::Finish;
@@ -292,7 +296,7 @@ impl<C: Codec> QueueState<C> {
         let mut notices = Vec::new();
         let mut bytes = 0;
         while batch.len() < BATCH_MESSAGES
-            && bytes < BATCH_BYTES
+            && bytes < max_bytes
             && let Some(seq) = consumer.assigned.pop_front()
         {
             bytes += self.log.row(seq).map_or(0, |row| u64::from(row.size));

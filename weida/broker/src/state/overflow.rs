@@ -19,7 +19,7 @@ pub(super) const EXCESS_MESSAGES: u64 = 1024;
 const EXCESS_BYTES: u64 = 16 << 20;
 /// Limits of the messages that are dead-lettered at once.
 const BATCH_MESSAGES: usize = 256;
-const BATCH_BYTES: u64 = 4 << 20;
+const BATCH_BYTES: u64 = 2 << 20;
 /// Maximum number of messages that one check for expired ones removes.
 const MAX_EXPIRING: usize = 16_384;
 
@@ -67,6 +67,24 @@ impl<C: Codec> QueueState<C> {
         (self.groups.get(&SHARED_GROUP)?.active_at == active_at).then_some(bytes)
     }
 
+    /// See [`Queue::limit_index`](crate::Queue::limit_index).
+    pub(crate) fn limit_index(&mut self, max_messages: u64) {
+        let was_full = self.is_index_full();
+        self.max_indexed = max_messages.max(1);
+        if was_full && !self.is_index_full() {
+            self.signal_room();
+        }
+    }
+
+    /// Returns whether the path has as many messages as its own limits allow.
+    pub(super) fn is_log_full(&self) -> bool {
+        self.log.len() >= self.limits.max_messages.max(MAX_ROWS)
+    }
+
+    pub(super) fn is_index_full(&self) -> bool {
+        self.is_log_full() || self.log.len() >= self.max_indexed
+    }
+
     pub(super) fn current_limits(&self) -> QueueLimits {
         let lowered = self.gives_way_above().unwrap_or(u64::MAX);
         QueueLimits {
@@ -97,7 +115,7 @@ impl<C: Codec> QueueState<C> {
         let mut full = groups.filter(|group| group.is_full(&limits));
         let is_active =
             |group: &Group| now < group.active_at + STALLED_AFTER && group.has_consumers();
-        let must_wait = self.log.len() >= limits.max_messages.max(MAX_ROWS)
+        let must_wait = self.is_index_full()
             || full.clone().count() == matching.len() && row.subscription.is_none()
             || !limits.drop_oldest && full.clone().any(is_active);
         let gives_way = self.gives_way_above().is_some();

@@ -1,4 +1,4 @@
-//! Registers, saves, restores and expires durable subscriptions.
+//! Registers, saves, restores and deletes durable subscriptions.
 
 use std::time::Duration;
 
@@ -16,8 +16,6 @@ pub(super) const MAX_PER_KEY: usize = 64;
 /// Maximum number of filters of a subscription: the current one, and earlier ones under which it
 /// still holds messages.
 const MAX_FILTERS: usize = 16;
-/// A subscription's absence is saved whenever it has grown by this fraction of the expiry.
-const ABSENCE_STEPS: u32 = 64;
 
 /// The reason why a registration is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -42,7 +40,10 @@ pub struct SubscriptionInfo {
     pub owner: Fingerprint,
     /// Its topic filter. The entry that holds the messages of lost subscriptions has none.
     pub filter: Option<String>,
-    /// The time until it is deleted, if it has no consumer.
+    /// How long it has had no consumer while the queue was running. `None` if it has one.
+    pub absent_for: Option<Duration>,
+    /// The time until it is deleted, if it has no consumer and the queue has an
+    /// [`expiry`](crate::QueueLimits::expiry).
     pub expires_in: Option<Duration>,
     /// Its statistics.
     pub stats: QueueStats,
@@ -71,6 +72,29 @@ impl<C: Codec> QueueState<C> {
         Some(self.groups.get(&id)?.owner.as_ref()?.key)
     }
 
+    fn find(&self, key: Fingerprint, name: &str) -> Option<GroupId> {
+        let is_named = |owner: &Owner| owner.key == key && owner.name == name;
+        let mut groups = self.groups.values();
+        let group = groups.find(|group| group.owner.as_ref().is_some_and(is_named))?;
+        Some(group.id)
+    }
+
+    /// Checks that `key` may add a subscription, and evicts another one if that is needed.
+    fn make_place(&mut self, key: Fingerprint, now: Instant) -> Result<(), RegisterError> {
+        let is_own = |group: &Group| group.owner.as_ref().is_some_and(|owner| owner.key == key);
+        let own = self.groups.values().filter(|group| is_own(group)).count();
+        if own >= MAX_PER_KEY && !self.evict(is_own, now) {
+            return Err(RegisterError::KeyFull);
+        }
+        let takes_place = |group: &Group| group.id != UNCLAIMED_GROUP;
+        let taken = self.groups.values().filter(|group| takes_place(group));
+        // After the limit was lowered, one subscription still replaces only one.
+        if taken.count() >= self.limits.max_subscriptions && !self.evict(takes_place, now) {
+            return Err(RegisterError::PathFull);
+        }
+        Ok(())
+    }
+
     /// Creates or resumes a subscription. A changed filter applies to later messages. If the
     /// subscription is not synced yet, also returns the signal for that.
     ///
@@ -82,20 +106,14 @@ impl<C: Codec> QueueState<C> {
         filter: &str,
         now: Instant,
     ) -> Result<(GroupId, Option<oneshot::Receiver<()>>), RegisterError> {
-        let groups = self.groups.iter();
-        let owners = groups.filter_map(|(id, group)| Some((*id, group.owner.as_ref()?)));
-        let own = owners.filter(|(_, owner)| owner.key == key);
-        let unclaimed = self.groups.get(&UNCLAIMED_GROUP);
-        let subscriptions = self.groups.len() - usize::from(unclaimed.is_some());
-        let first_unclaimed = unclaimed.and_then(|group| group.ready.first().copied());
-        let id = match own.clone().find(|(_, owner)| owner.name == name) {
-            Some((id, _)) => id,
-            None if own.count() >= MAX_PER_KEY => return Err(RegisterError::KeyFull),
-            None if subscriptions >= self.limits.max_subscriptions => {
-                return Err(RegisterError::PathFull);
-            }
-            None => rand::random_range(SHARED_GROUP + 1..UNCLAIMED_GROUP),
+        let id = if let Some(id) = self.find(key, name) {
+            id
+        } else {
+            self.make_place(key, now)?;
+            rand::random_range(SHARED_GROUP + 1..UNCLAIMED_GROUP)
         };
+        let unclaimed = self.groups.get(&UNCLAIMED_GROUP);
+        let first_unclaimed = unclaimed.and_then(|group| group.ready.first().copied());
         let next_seq = self.log.next_seq;
         let group = self.groups.entry(id).or_insert_with(|| {
             let cursor = first_unclaimed.unwrap_or(next_seq);
@@ -200,10 +218,8 @@ impl<C: Codec> QueueState<C> {
         name: &str,
         connection: u64,
     ) -> Option<(usize, oneshot::Receiver<()>)> {
-        let is_named = |owner: &Owner| owner.key == key && owner.name == name;
-        let mut groups = self.groups.values();
-        let group = groups.find(|group| group.owner.as_ref().is_some_and(is_named))?;
-        let messages = self.delete_except(group.id, Some(connection))?;
+        let id = self.find(key, name)?;
+        let messages = self.delete_except(id, Some(connection))?;
         let (waiter, synced) = oneshot::channel();
         self.save_waiters.push(waiter);
         Some((messages, synced))
@@ -238,39 +254,6 @@ impl<C: Codec> QueueState<C> {
         self.unsaved.insert(id);
         self.signal_room();
         Some(held.len())
-    }
-
-    /// Adds `elapsed` to the absence of each subscription without a consumer. Deletes those that
-    /// have expired, and returns their descriptions.
-    pub(crate) fn expire(&mut self, elapsed: Duration, now: Instant) -> Vec<SubscriptionInfo> {
-        let expiry = self.limits.expiry;
-        let mut expired = Vec::new();
-        for (id, group) in &mut self.groups {
-            let is_absent = !group.has_consumers();
-            let Some(owner) = &mut group.owner else {
-                continue;
-            };
-            owner.absent = if is_absent {
-                owner.absent + elapsed
-            } else {
-                Duration::ZERO
-            };
-            if owner.absent >= expiry {
-                expired.push(*id);
-            } else if owner.absent < owner.saved_absent
-                || owner.absent >= owner.saved_absent + expiry / ABSENCE_STEPS
-            {
-                self.unsaved.insert(*id);
-            }
-        }
-        // A full subscription may have become stalled, and a full log may have shrunk.
-        self.signal_room();
-        let delete = |id| {
-            let info = self.describe(id, now)?;
-            self.dropped += self.delete(id)? as u64;
-            Some(info)
-        };
-        expired.into_iter().filter_map(delete).collect()
     }
 
     /// Returns whether [`take_changes`](Self::take_changes) has anything for the store.
@@ -341,13 +324,18 @@ impl<C: Codec> QueueState<C> {
         let owner = group.owner.as_ref()?;
         let unsettled = self.unsettled(group);
         let waiting = group.ready.first().copied().or(unread);
-        let remaining = self.limits.expiry.saturating_sub(owner.absent);
+        let absent_for = (!group.has_consumers()).then_some(owner.absent);
+        let expires_in = match self.limits.expiry {
+            Duration::MAX => None,
+            expiry => absent_for.map(|absent| expiry.saturating_sub(absent)),
+        };
         Some(SubscriptionInfo {
             path: subscription_path(id),
             name: owner.name.clone(),
             owner: owner.key,
             filter: group.filters.last().map(|(_, filter)| filter.clone()),
-            expires_in: (!group.has_consumers()).then_some(remaining),
+            absent_for,
+            expires_in,
             stats: QueueStats {
                 messages: group.messages,
                 bytes: group.bytes,

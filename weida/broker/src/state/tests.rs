@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use weida_core::Fingerprint;
 
+use super::absence::EVICTABLE_AFTER;
 use super::dispatch::{MAX_UNSETTLED, MAX_UNSETTLED_PER_CONNECTION};
 use super::evidence::{MIN_FAILING_TIME, RESTART_WITHIN, SAME_TOPIC_AFTER};
 use super::overflow::{EXCESS_MESSAGES, STALLED_AFTER};
@@ -79,7 +80,7 @@ impl Fixture {
     /// Returns the sequence numbers of the messages that were assigned to `consumer`.
     fn receive(&mut self, consumer: ConsumerKey) -> Vec<u64> {
         let mut seqs = Vec::new();
-        while let Work::Deliver(batch, _) = self.state.take_work(consumer) {
+        while let Work::Deliver(batch, _) = self.state.take_work(consumer, u64::MAX) {
             seqs.extend(batch.into_iter().map(|(seq, _)| seq));
         }
         seqs
@@ -97,7 +98,7 @@ impl Fixture {
     }
 
     fn notices(&mut self, consumer: ConsumerKey) -> Vec<(u64, bool, u64)> {
-        let Work::Deliver(batch, notices) = self.state.take_work(consumer) else {
+        let Work::Deliver(batch, notices) = self.state.take_work(consumer, u64::MAX) else {
             return Vec::new();
         };
         let all = batch.into_iter().zip(notices);
@@ -826,6 +827,69 @@ fn only_a_subscription_without_a_consumer_expires_and_its_absence_survives_a_res
     assert_eq!(expired[0].path, subscription_path(absent));
     assert_eq!(queue.state.delete(present), Some(2));
     assert_eq!(queue.state.take_changes().released, [0, 1]);
+}
+
+#[test]
+fn subscription_without_an_expiry_ends_only_for_room_and_the_longest_absent_first() {
+    let limits = QueueLimits::default().with_max_subscriptions(4);
+    let mut queue = Fixture::new(true);
+    queue.state.set_limits(limits);
+    let present = queue.register(0, "present", "");
+    queue.attach(present, 1, "", 0);
+    for (name, filter) in [("idle", "b"), ("old", ""), ("recent", "")] {
+        queue.register(1, name, filter);
+        assert!(
+            queue
+                .state
+                .expire(EVICTABLE_AFTER / 2, queue.now)
+                .is_empty()
+        );
+    }
+    queue.send("a", 2);
+    let evicted = |queue: &mut Fixture| {
+        let all = queue.state.take_evicted().into_iter();
+        Vec::from_iter(all.map(|info| info.name))
+    };
+
+    // An expiry holds even if the room is needed.
+    queue
+        .state
+        .set_limits(limits.with_expiry(EVICTABLE_AFTER * 2));
+    assert!(!queue.state.evict_for_room(queue.now));
+    queue.state.set_limits(limits);
+
+    // A subscription without messages takes a place, but no room.
+    assert_eq!(queue.state.evictable_absence(), Some(EVICTABLE_AFTER));
+    queue.register(2, "new", "");
+    assert_eq!(evicted(&mut queue), ["idle"]);
+    assert!(queue.state.evict_for_room(queue.now));
+    assert!(!queue.state.evict_for_room(queue.now));
+    assert_eq!(evicted(&mut queue), ["old"]);
+    assert_eq!(queue.state.totals(queue.now).dropped, 2);
+
+    queue.register(2, "newer", "");
+    let refused = queue.state.register(key(2), "newest", "", queue.now);
+    assert_eq!(refused.err(), Some(RegisterError::PathFull));
+    assert!(
+        queue
+            .state
+            .expire(EVICTABLE_AFTER * 99, queue.now)
+            .is_empty()
+    );
+    assert!(evicted(&mut queue).is_empty());
+}
+
+#[test]
+fn full_index_refuses_messages_until_one_is_settled() {
+    let mut queue = Fixture::new(false);
+    queue.state.limit_index(2);
+    queue.send("a", 2);
+    assert_eq!(queue.offer("a"), Err(OfferError::Full));
+    let consumer = queue.attach(SHARED_GROUP, 1, "", 1);
+    assert_eq!(queue.receive(consumer), [0]);
+    queue.settle(consumer, &[0], Verdict::Done);
+    assert!(queue.state.take_has_room());
+    assert_eq!(queue.offer("a"), Ok(()));
 }
 
 #[test]

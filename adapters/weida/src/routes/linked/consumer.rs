@@ -102,10 +102,12 @@ async fn send(
         let has_room = sender.has_room() && sender.unsent_bytes() < MAX_UNSENT_BYTES;
         tokio::select! {
             biased;
-            Some(LocalDelivery { message, result, .. }) = deliveries.recv(), if has_room => {
+            Some(LocalDelivery { message, result, memory, .. }) = deliveries.recv(), if has_room => {
                 let topic = message.topic.as_str();
                 let key = message.ordering_key.as_deref().unwrap_or(topic.as_bytes());
-                let encoded = message::encode(&message, topic, hasher.hash_one(key), &mut buffer);
+                let key = hasher.hash_one(key);
+                let mut encoded = message::encode(&message, topic, key, &mut buffer);
+                encoded.payload = memory.attach(encoded.payload);
                 sender.push(encoded, Some((result, message.deadline())));
             }
             advanced = advance(sender, served) => if advanced.is_err() {

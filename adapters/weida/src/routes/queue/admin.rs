@@ -143,6 +143,7 @@ impl QueueControl for QueueLease {
             name: Some(subscription.name),
             peer: Some(subscription.owner.to_string()),
             filter: subscription.filter,
+            absent_seconds: subscription.absent_for.map(|time| time.as_secs()),
             expires_in_seconds: subscription.expires_in.map(|time| time.as_secs()),
             ..info(subscription.stats)
         }));

@@ -8,14 +8,14 @@ const STALLED_AFTER: Duration = Duration::from_mins(1);
 /// The same for a site without a connection while the store is full, which stops all sites.
 const ABSENT_AFTER: Duration = Duration::from_secs(10);
 /// The part of the store from which large queues and spools can hardly grow.
-const FULL_PERCENT: u64 = 85;
+pub(super) const FULL_PERCENT: u64 = 85;
 /// The part of the store that the queues of stalled sites share.
 const STALLED_PERCENT: u64 = 75;
 /// The part of `limits.memory_high` that the indexes of those queues share.
 const INDEX_PERCENT: u64 = 25;
 /// The size that a stored message has besides its payload, topic and headers. Its entry in the
 /// index is about as large.
-const ROW_OVERHEAD: u64 = 192;
+pub(super) const ROW_OVERHEAD: u64 = 192;
 
 /// The state of a site's queue.
 #[derive(Clone, Copy, Debug)]

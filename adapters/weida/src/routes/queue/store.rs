@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 use weida_broker::{
     DeadLetterCause, IndexEntry, ProducerRecord, QueueStore, StoreFuture, SubscriptionRecord,
 };
@@ -36,6 +37,8 @@ enum Record {
 pub(super) struct GatewayStore {
     pub(super) path: Arc<str>,
     pub(super) storage: Box<dyn QueueStorage>,
+    /// Limits the reads of all queues, which would otherwise all read at once at a start.
+    pub(super) reads: Arc<Semaphore>,
     /// The routes that fill the queue. The first that stores dead letters keeps those of the queue.
     pub(super) routes: Mutex<Vec<Arc<WeidaRoute>>>,
     /// Whether a message has had the `timeout` of a route, at this gateway or an earlier one.
@@ -89,6 +92,7 @@ impl QueueStore<Envelope> for GatewayStore {
 
     fn index(&self, from: u64) -> StoreFuture<'_, Vec<IndexEntry>> {
         Box::pin(async move {
+            let _turn = self.reads.acquire().await?;
             let page = self.storage.index(from).await?;
             if page.iter().any(|message| message.has_timeout) {
                 self.has_timeouts.store(true, Relaxed);
@@ -132,6 +136,7 @@ impl QueueStore<Envelope> for GatewayStore {
 
     fn read(&self, seqs: Vec<u64>) -> StoreFuture<'_, Vec<(u64, Arc<Envelope>)>> {
         Box::pin(async {
+            let _turn = self.reads.acquire().await?;
             let rows = self.storage.spool().read(Rows::List(seqs), usize::MAX);
             let rows = rows.await?.into_iter();
             Ok(rows
@@ -147,6 +152,7 @@ impl QueueStore<Envelope> for GatewayStore {
 
     fn subscriptions(&self) -> StoreFuture<'_, Vec<Option<(u64, SubscriptionRecord)>>> {
         Box::pin(async {
+            let _turn = self.reads.acquire().await?;
             let mut subscriptions = Vec::new();
             let damaged = self
                 .storage
@@ -172,6 +178,7 @@ impl QueueStore<Envelope> for GatewayStore {
 
     fn producers(&self) -> StoreFuture<'_, Vec<(u64, ProducerRecord)>> {
         Box::pin(async {
+            let _turn = self.reads.acquire().await?;
             let mut producers = Vec::new();
             self.storage
                 .read_records(&mut |id, key, value| {
