@@ -1,4 +1,4 @@
-//! Help for keys that were removed, and for wrong keys that new users often try.
+//! Help for wrong keys that new users often try.
 
 const USE_TOPIC: &str = "rename it to `topic`";
 const USE_LOG_LEVEL: &str = "remove it, and set `level` in a table `[telemetry.log]`";
@@ -13,13 +13,6 @@ pub const URL_GUESSES: &str = "address addresses server servers uris endpoint co
 /// The first hint that matches applies.
 #[rustfmt::skip]
 const HINTS: &[Hint] = &[
-    // Removed keys. They have no aliases.
-    hint("route.from", "stream_offset", "rename it to `start`")
-        .only(&["amqp091", "amqp10", "kafka", "nats"]),
-    hint("broker.mqtt", "connections",
-        "remove it; for more connections, divide the routes among several `[[broker]]` tables")
-        .only(&["mqtt"]),
-
     // Common guesses
     hint("broker", URL_GUESSES, "rename it to `url`, and start the value with a scheme"),
     hint("", "log_level", USE_LOG_LEVEL),
