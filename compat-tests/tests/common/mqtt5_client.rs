@@ -76,11 +76,9 @@ impl Client {
         self.received.pop_front().unwrap()
     }
 
-    /// Applies messages to a map of retained values until it equals `expected`. Returns the number
-    /// of messages.
-    pub(crate) async fn converge(&mut self, expected: &[(&str, &str)]) -> usize {
+    /// Applies messages to a map of retained values until it equals `expected`.
+    pub(crate) async fn converge(&mut self, expected: &[(&str, &str)]) {
         let mut values = BTreeMap::new();
-        let mut count = 0;
         let to_owned =
             |(topic, value): &(&str, &str)| ((*topic).to_owned(), value.as_bytes().to_vec());
         let expected: BTreeMap<_, _> = expected.iter().map(to_owned).collect();
@@ -88,9 +86,7 @@ impl Client {
             let message = self.next().await;
             assert!(message.retain, "{message:?}");
             values.insert(message.topic.as_str().to_owned(), message.payload.to_vec());
-            count += 1;
         }
-        count
     }
 
     async fn send(&mut self, packet: &Packet) {

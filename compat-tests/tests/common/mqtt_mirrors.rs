@@ -29,8 +29,24 @@ pub(crate) async fn retain(port: u16, topic: &str, payload: &'static str) {
     client.publish(message(topic, payload, true)).await;
 }
 
+/// Waits until the broker at `port` retains `expected`, and fails at any other value. Returns a
+/// subscriber that has received those values.
 pub(crate) async fn converge(port: u16, expected: &[(&str, &str)]) -> Client {
+    // A value that arrives during the subscription comes both live and as a retained message. Only
+    // a subscriber that starts afterwards has no such copy left to read.
+    subscribe_and_receive(port, expected).await;
+    subscribe_and_receive(port, expected).await
+}
+
+async fn subscribe_and_receive(port: u16, expected: &[(&str, &str)]) -> Client {
     let mut client = Client::subscribe(port, "#").await;
-    assert_eq!(client.converge(expected).await, expected.len());
+    let mut missing = expected.to_vec();
+    while !missing.is_empty() {
+        let message = client.next().await;
+        let payload = std::str::from_utf8(&message.payload).unwrap();
+        let value = (message.topic.as_str(), payload);
+        assert!(message.retain && expected.contains(&value), "{message:?}");
+        missing.retain(|other| *other != value);
+    }
     client
 }

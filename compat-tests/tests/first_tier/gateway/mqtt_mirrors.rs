@@ -134,7 +134,6 @@ async fn restart_of_the_gateway_forwards_only_the_values_that_have_changed() {
     retain(source, "command", "toggle").await;
     converge(mirror, &[("command", "toggle")]).await;
     gateway.process.stop(TIMEOUT).await.unwrap();
-    // A client that subscribes while the value arrives may get it both live and as retained.
     let mut reader = converge(mirror, &[("command", "toggle")]).await;
 
     // The broker does not queue QoS 0, so this can only come from its retained messages.
