@@ -29,21 +29,23 @@ group faults "seeded faults over every protocol pair and recipe" "$mosquitto rab
 group paths "direct routes, compared with the same routes split at a path" "$mosquitto rabbitmq postgresql influxdb"
 group drills "incidents, as status and a real Prometheus show them" "$mosquitto rabbitmq4 prometheus"
 group dashboard "the dashboard in Chromium" "$mosquitto node chromium"
-group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
+group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus musl musl-rust"
 group tools "Helm chart, Compose files, book, GitHub workflows" "conda-tools haproxy node chromium"
 group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
-node="root cgroups node-system kube-apiserver node-tools engines conda-tools system-mosquitto"
+node="root cgroups node-system kube-apiserver node-tools engines conda-tools system-mosquitto musl"
 group helm "the chart in a Kubernetes of one node" "$node"
-group containers "the image and the Compose file" "root podman container-dns $mosquitto rabbitmq dpkg"
+group containers "the image and the Compose file" "root podman container-dns $mosquitto rabbitmq dpkg musl musl-rust"
 group benchmarks "one short run of each benchmark" "$mosquitto nginx rabbitmq rabbitmq4 proton libzmq mq-bridge kafka haproxy nftables postgresql valgrind"
 # Not a group of this tier: only `compat-tests/long arm64` installs it.
-group_needs[arm64]="python root podman dpkg $mosquitto nats-versions arm64-tools arm64-rust"
+group_needs[arm64]="python root podman dpkg $mosquitto nats-versions musl musl-rust arm64-tools arm64-musl arm64-rust"
 # Nor is this: only `compat-tests/long old-kafka` installs it.
 group_needs[old-kafka]="python old-kafka"
 # Nor this, for `compat-tests/long activemq`.
 group_needs[activemq]="jdk artemis activemq"
 # Nor this, for `compat-tests/long helm compose`.
 group_needs[deploy]="python $node haproxy rabbitmq"
+# Nor this, for `compat-tests/long api`.
+group_needs[api]="semver-checks"
 # Nor this, for `compat-tests/long service`.
 group_needs[service]="python root systemd dbus dpkg openssl system-mosquitto"
 
@@ -120,7 +122,11 @@ prerequisite engines Debian 240 "containerd docker.io" "engines/usr/bin/containe
 prerequisite cgroups kernel 0 ""
 prerequisite arm64-tools apt 300 "gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user" \
     "aarch64-linux-gnu-gcc /usr/aarch64-linux-gnu/lib/libc.a qemu-aarch64"
-prerequisite arm64-rust rustup 170 "aarch64-unknown-linux-gnu"
+prerequisite arm64-musl apt 4 "musl-dev:arm64" "aarch64-linux-musl-gcc"
+prerequisite arm64-rust rustup 170 "aarch64-unknown-linux-musl"
+prerequisite musl apt 4 "musl-dev" "$(uname -m)-linux-musl-gcc"
+prerequisite musl-rust rustup 170 "$(uname -m)-unknown-linux-musl"
+prerequisite semver-checks crates.io 40 "cargo-semver-checks@0.51.0" "semver-checks/bin/cargo-semver-checks"
 prerequisite root none 0 ""
 declare -A installed_with=(
     [python]=python3 [nats-versions]=python [mq-bridge]=python [node]=npm [artemis]=jdk [broker-j]=jdk
@@ -150,7 +156,7 @@ is_installed() {
     case "$1" in
         root) is_root && unshare --mount --net true 2>/dev/null ;;
         cgroups) has_cgroups ;;
-        arm64-rust) [ -d "$(rustc --print target-libdir --target "${packages_of[$1]}")" ] ;;
+        arm64-rust | musl-rust) [ -d "$(rustc --print target-libdir --target "${packages_of[$1]}")" ] ;;
         python3) python3 -c 'import ensurepip' 2>/dev/null ;;
         python) is_current "$here/python-requirements.txt" "$venv/installed" ;;
         node) has_command node && is_current "$here/clients/package-lock.json" "$cache/node/installed" ;;

@@ -7,12 +7,13 @@
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS binary
 # Overrides rust-toolchain.toml, which would make rustup download clippy and rustfmt.
 ENV RUSTUP_TOOLCHAIN=1.95.0
+RUN apt-get update && apt-get install -y --no-install-recommends musl-dev \
+    && rustup target add "$(uname -m)-unknown-linux-musl"
 WORKDIR /source
 COPY . .
-# With an explicit --target the static C runtime is used for the binary and not for procedural macros.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
-    target="$(uname -m)-unknown-linux-gnu" \
-    && RUSTFLAGS="-C target-feature=+crt-static" cargo rustc --locked -p weida-gateway --bin weida-gateway \
+    target="$(uname -m)-unknown-linux-musl" \
+    && cargo rustc --locked -p weida-gateway --bin weida-gateway \
         --profile dist --target "$target" -- -C link-arg=-Wl,-z,pack-relative-relocs \
     && docker/stage "target/$target/dist/weida-gateway" /image
 

@@ -10,7 +10,6 @@ architectures=(aarch64 x86_64)
 #   arch, triple   its name in `uname -m`, and its Rust target
 #   debian_arch    its name in Debian packages and container images
 #   cross_prefix   the prefix of its gcc and binutils; empty on a machine of this architecture
-#   libc_package   the Debian package with its static C library
 #   emulator       the command that runs its programs; empty likewise
 select_arch() {
     case "$1" in
@@ -18,10 +17,11 @@ select_arch() {
         aarch64 | arm64) arch=aarch64 debian_arch=arm64 ;;
         *) echo "$0: unsupported architecture $1; choose x86_64 or aarch64" >&2; exit 2 ;;
     esac
-    triple="$arch-unknown-linux-gnu" cross_prefix='' libc_package=libc6-dev emulator=()
+    # Not glibc: even a static one loads the lookup modules of the machine that it runs on, and
+    # crashes if they are for another version.
+    triple="$arch-unknown-linux-musl" cross_prefix='' emulator=()
     if [ "$arch" != "$(uname -m)" ]; then
         cross_prefix="$arch-linux-gnu-" emulator=("qemu-$arch" -L "/usr/$arch-linux-gnu")
-        libc_package="libc6-dev-$debian_arch-cross"
     fi
 }
 
@@ -33,23 +33,24 @@ require_tool() {
 require_emulator() { [ -z "$cross_prefix" ] || require_tool "${emulator[0]}" qemu-user; }
 
 require_compiler() {
-    [ -n "$cross_prefix" ] || return 0
-    require_tool "${cross_prefix}gcc" "gcc-${arch/_/-}-linux-gnu $libc_package"
+    if [ -n "$cross_prefix" ]; then require_tool "${cross_prefix}gcc" "gcc-${arch/_/-}-linux-gnu"; fi
+    # AWS-LC and mimalloc are written in C, and need musl's headers.
+    require_tool "$arch-linux-musl-gcc" "musl-dev:$debian_arch${cross_prefix:+ (after dpkg --add-architecture $debian_arch)}"
     [ -d "$(rustc --print target-libdir --target "$triple")" ] \
-        || { echo "$0: Rust's library for $arch is not installed; run: rustup target add $triple" >&2; exit 1; }
+        || { echo "$0: Rust's library for $triple is not installed; run: rustup target add $triple" >&2; exit 1; }
 }
 
 # Builds the static program that these arguments of `cargo rustc` name, for the selected architecture.
 build_static() (
     require_compiler
     local linker="CARGO_TARGET_${triple//-/_}_LINKER"
-    [ -z "$cross_prefix" ] || export "${linker^^}=${cross_prefix}gcc"
-    # Packed relocations save 2 MiB. A static program needs glibc 2.36 or later to apply them.
-    local flags=()
-    if printf 'glibc 2.36\n%s\n' "$(getconf GNU_LIBC_VERSION)" | sort -C -V; then
-        flags=(-C link-arg=-Wl,-z,pack-relative-relocs)
+    if [ -n "$cross_prefix" ]; then
+        export "${linker^^}=${cross_prefix}gcc"
+        # Otherwise the crate `cc` derives its compiler from the linker, and uses glibc's headers.
+        export "CC_${triple//-/_}=$arch-linux-musl-gcc"
     fi
-    RUSTFLAGS="-C target-feature=+crt-static" cargo rustc --locked --target "$triple" "$@" -- "${flags[@]}"
+    # Packed relocations save 2 MiB.
+    cargo rustc --locked --target "$triple" "$@" -- -C link-arg=-Wl,-z,pack-relative-relocs
 )
 
 workspace_version() { sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml; }

@@ -16,17 +16,25 @@ jobs:
     # An x86-64 machine, which cross-compiles the files for ARM64.
     runs-on: ubuntu-latest
     timeout-minutes: 120
+    # Unlike Ubuntu, Debian serves the packages of both architectures from one archive.
+    container:
+      image: rust:1.95.0-bookworm
+      options: --init --privileged
+    env:
+      # Overlay storage cannot be placed on the container's own overlay file system.
+      STORAGE_DRIVER: vfs
     permissions:
       contents: write
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install
-      - name: Install the tools for ARM64
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Install the tools for both architectures
         run: |
-          rustup target add aarch64-unknown-linux-gnu
-          sudo apt-get update
-          sudo apt-get install -y --no-install-recommends \
-            gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
+          rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl
+          dpkg --add-architecture arm64
+          apt-get update
+          apt-get install -y --no-install-recommends \
+            musl-dev musl-dev:arm64 gcc-aarch64-linux-gnu qemu-user buildah gh
       - run: docker/release "$GITHUB_REF_NAME"
       # A maintainer adds the notes from CHANGELOG.md and publishes the draft.
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "" target/dist-release/*

@@ -12,9 +12,20 @@ mod package;
 mod quick_start;
 mod users;
 
+use std::process::Command;
 use std::time::Duration;
 
 use crate::container::engine::{Engine, expect_soon};
+
+/// A static glibc loads the lookup modules that this file names, and crashes if they are for another
+/// version.
+#[test]
+fn static_program_does_not_read_nsswitch_conf() {
+    let mut grep = Command::new("grep");
+    grep.args(["-c", "-F", "/etc/nsswitch.conf"]);
+    let output = grep.arg(dockerfile::static_binary()).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "0\n");
+}
 
 /// Builds `docker/Dockerfile`, and runs it unprivileged with a read-only root and no capabilities.
 /// The container must become ready, pass its health check and stop within the drain timeout. With

@@ -42,6 +42,7 @@ pub(crate) fn build(engine: &Engine) {
         "etc",
         "tmp",
         "source",
+        "usr/local/bin",
         "usr/local/cargo",
         "usr/local/rust/bin",
     ] {
@@ -50,11 +51,17 @@ pub(crate) fn build(engine: &Engine) {
     for link in ["bin", "lib", "lib64"] {
         std::os::unix::fs::symlink(format!("usr/{link}"), root.join(link)).unwrap();
     }
+    // The mounted folders already have what these would install.
+    for installer in ["apt-get", "rustup"] {
+        let link = root.join("usr/local/bin").join(installer);
+        std::os::unix::fs::symlink("/usr/bin/true", link).unwrap();
+    }
     let cargo = root.join("usr/local/rust/bin/cargo");
     std::fs::write(&cargo, CARGO).unwrap();
     std::fs::set_permissions(&cargo, Permissions::from_mode(0o755)).unwrap();
     let text = "FROM scratch\nCOPY root /\n\
-                ENV PATH=/usr/local/rust/bin:/usr/bin CARGO_HOME=/usr/local/cargo HOME=/tmp\n";
+                ENV PATH=/usr/local/rust/bin:/usr/local/bin:/usr/bin\n\
+                ENV CARGO_HOME=/usr/local/cargo HOME=/tmp\n";
     std::fs::write(base.join("Dockerfile"), text).unwrap();
     engine.build("docker.io/library/rust:1.95.0-slim-bookworm", &base);
 

@@ -116,7 +116,7 @@ fn sbom_lists_the_runtime_dependencies() {
     for included in ["weida", "weida-mqtt", "quinn", "rustls", "aws-lc-rs"] {
         assert!(find(included).is_some(), "{included}");
     }
-    for not_a_crate in ["aws-lc", "glibc", "libgcc", "rust-std", "ca-certificates"] {
+    for not_a_crate in ["aws-lc", "musl", "rust-std", "ca-certificates"] {
         assert!(find(not_a_crate).is_some(), "{not_a_crate}");
     }
     for excluded in ["weida-testkit", "rumqttd", "proptest", "serde_derive", "cc"] {
@@ -140,7 +140,7 @@ fn image_has_the_notices_of_all_its_parts() {
         // The C libraries.
         "Microsoft Corporation, Daan Leijen",
         "The OpenSSL Project",
-        "GNU LESSER GENERAL PUBLIC LICENSE",
+        "Component: musl libc",
         "Component: Rust standard library ",
         "Component: Mozilla CA certificates ",
     ] {
