@@ -161,6 +161,15 @@ fn crates_depend_only_on_lower_layers() {
     }
 }
 
+/// Cargo refuses to publish with no allowed registry, and to choose among several.
+#[test]
+fn no_crate_can_be_published_without_naming_a_registry() {
+    for package in metadata().workspace_packages() {
+        let registries = package.publish.as_ref().map(Vec::len);
+        assert!(matches!(registries, Some(0 | 2)), "{}", package.name);
+    }
+}
+
 #[test]
 fn forbidden_crates_are_not_indirect_dependencies() {
     assert!(reachable("weida-gateway").contains("quinn"));
