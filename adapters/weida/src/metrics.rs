@@ -29,7 +29,7 @@ weida_engine::metrics! {
         "Messages of weida producers that were refused because the queue or store was full.";
     EXPIRED: Counter "queue_expired_total" ["queue"] "Messages that expired in the queue.";
     DROPPED: Counter "queue_dropped_total" ["queue"]
-        "Messages lost because a subscription was full or expired, or a row was damaged.";
+        "Messages lost because a subscription was full, expired or evicted, or a row was damaged.";
     SITE_ONLINE: Gauge "site_online" ["site"] "1 if the site is connected, else 0.";
     SITE_LAST_SEEN: Gauge "site_last_seen_seconds" ["site"] "Time since the site's last packet.";
     SITE_RTT: Gauge "site_rtt_seconds" ["site"] "Round-trip time to the site.";

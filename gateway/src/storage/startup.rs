@@ -50,7 +50,8 @@ pub(crate) async fn load(
     } else {
         StoreClock::start
     };
-    let limits = IndexLimits::within(config.memory.map_or(u64::MAX, |memory| memory.high));
+    let memory_high = config.memory.map_or(u64::MAX, |memory| memory.high);
+    let limits = IndexLimits::within(memory_high, config.routes.len());
     let routes = Persistence::load_with(Arc::clone(&store), failed, start_clock, limits)
         .await
         .map_err(to_error)?;

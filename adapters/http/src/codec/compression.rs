@@ -7,10 +7,14 @@ use flate2::Compression;
 use flate2::bufread::{DeflateDecoder, GzEncoder, MultiGzDecoder, ZlibDecoder};
 use http::HeaderMap;
 use http::header::CONTENT_ENCODING;
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 /// How much is decompressed before its memory is accounted for.
 const CHUNK_BYTES: u64 = 64 << 10;
+
+/// Limits the bodies that the process compresses at once. Each takes a thread and about 300 kB.
+static COMPRESSORS: Semaphore = Semaphore::const_new(8);
 
 /// The fields that describe a body as it was sent, and are wrong once it is decompressed.
 pub(crate) const ENCODED_BODY_FIELDS: [&str; 5] = [
@@ -78,7 +82,9 @@ impl Decoder {
 
 /// Compresses a body, outside the runtime's worker threads.
 pub(crate) async fn gzip(body: Bytes) -> io::Result<Bytes> {
+    let permit = COMPRESSORS.acquire().await.map_err(io::Error::other)?;
     spawn_blocking(move || {
+        let _permit = permit;
         let mut compressed = Vec::new();
         GzEncoder::new(&*body, Compression::default()).read_to_end(&mut compressed)?;
         Ok(compressed.into())

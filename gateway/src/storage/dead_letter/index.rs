@@ -25,8 +25,11 @@ const MAX_UNCOUNTED_PARTS: usize = 100_000;
 const SCARCE_OVERFLOW_DIVISOR: u64 = 256;
 /// The assumed size of a dead letter without its payload.
 pub(super) const ROW_OVERHEAD_BYTES: u64 = 256;
-/// The indexes of all routes' overflow may take this part of `limits.memory_high`.
-const OVERFLOW_MEMORY_DIVISOR: u64 = 8;
+/// The part of `limits.memory_high` for the indexes of all routes' overflow, and that for the indexes
+/// of their other dead letters.
+const MEMORY_DIVISOR: u64 = 8;
+/// The number of dead letters that a route indexes however many routes there are.
+const MIN_INDEXED: usize = 1024;
 /// The memory for one indexed dead letter.
 const INDEX_ENTRY_BYTES: u64 = 192;
 
@@ -43,12 +46,15 @@ pub(crate) struct IndexLimits {
 }
 
 impl IndexLimits {
-    /// Returns the limits for a process with this `limits.memory_high`.
-    pub(crate) fn within(memory_high: u64) -> Self {
-        let entries = memory_high / OVERFLOW_MEMORY_DIVISOR / INDEX_ENTRY_BYTES;
+    /// Returns the limits for a process with this `limits.memory_high` and that many routes.
+    pub(crate) fn within(memory_high: u64, routes: usize) -> Self {
+        let entries = memory_high / MEMORY_DIVISOR / INDEX_ENTRY_BYTES;
+        let entries = usize::try_from(entries).unwrap_or(usize::MAX);
+        let default = Self::default();
         Self {
-            max_overflow: usize::try_from(entries).unwrap_or(usize::MAX),
-            ..Self::default()
+            max_indexed: (entries / routes.max(1)).clamp(MIN_INDEXED, default.max_indexed),
+            max_overflow: entries,
+            ..default
         }
     }
 }
@@ -447,6 +453,17 @@ fn add_to_group(groups: &mut HashMap<u64, DeadLetterGroup>, id: u64, number: u64
 mod tests {
     use super::*;
     use crate::storage::MessageRow;
+
+    #[test]
+    fn routes_share_the_memory_for_their_indexes() {
+        for (routes, expected) in [(0, 16_384), (4, 16_384), (16, 4096), (1000, MIN_INDEXED)] {
+            let limits = IndexLimits::within(96 << 20, routes);
+            assert_eq!(
+                (limits.max_indexed, limits.max_overflow),
+                (expected, 65_536)
+            );
+        }
+    }
 
     #[test]
     fn overflow_of_a_queue_shrinks_in_a_nearly_full_store() {
