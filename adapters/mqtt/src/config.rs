@@ -37,6 +37,8 @@ pub(crate) const MAX_PAYLOAD_BYTES: usize = 255 << 20;
 pub(crate) const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 << 20;
 /// The length by which a queue paces its senders if `mqtt.queue_messages` is not set.
 const PACING_MESSAGES: usize = 1000;
+/// The default of `mqtt.queue_bytes` for a queue in memory. A stored queue paces its senders by it.
+const DEFAULT_QUEUE_BYTES: usize = 8 << 20;
 
 /// The settings of an [`MqttServer`](crate::MqttServer): all MQTT listeners and their routes.
 #[derive(Debug, Clone, SmartDefault)]
@@ -138,7 +140,10 @@ pub(crate) struct QueueLimits {
     pub(crate) messages: usize,
     /// Whether the queue is full at `messages`.
     pub(crate) is_count_limited: bool,
+    /// The same as a size.
     pub(crate) bytes: usize,
+    /// Whether a stored queue is full at `bytes`. One in memory always is.
+    pub(crate) is_size_limited: bool,
     pub(crate) full: QueueFull,
     pub(crate) qos0_offline: bool,
     pub(crate) cache: usize,
@@ -152,7 +157,10 @@ impl QueueLimits {
                 .queue_messages
                 .map_or(PACING_MESSAGES, |count| count.get()),
             is_count_limited: mqtt.queue_messages.is_some(),
-            bytes: mqtt.queue_bytes.get(),
+            bytes: mqtt
+                .queue_bytes
+                .map_or(DEFAULT_QUEUE_BYTES, |size| size.get()),
+            is_size_limited: mqtt.queue_bytes.is_some(),
             full: mqtt.queue_full,
             qos0_offline: mqtt.queue_qos0,
             cache: fixed.queue_cache,

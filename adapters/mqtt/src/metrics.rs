@@ -48,7 +48,7 @@ weida_engine::metrics! {
     WILLS_PENDING: Gauge "mqtt_wills_pending" ["listener"]
         "Wills that wait for their delay to pass.";
     SESSIONS_EVICTED: Counter "mqtt_sessions_evicted_total" ["listener"]
-        "Sessions of removed or banned logins that were deleted at a limit.";
+        "Sessions of absent clients that were deleted to make room.";
     RETAINED_MESSAGES: Gauge "mqtt_retained_messages" ["listener"]
         "Retained messages.";
     RETAINED_BYTES: Gauge "mqtt_retained_bytes" ["listener"]

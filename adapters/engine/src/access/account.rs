@@ -402,6 +402,17 @@ impl Account {
     /// Returns how many bytes of memory the login may add.
     #[must_use]
     pub fn memory_room(&self, priority: Priority) -> usize {
+        self.room_beside(self.memory(), priority)
+    }
+
+    /// Like [`memory_room`](Self::memory_room), if the login held no [`Resource::Buffers`].
+    #[must_use]
+    pub fn memory_room_without_buffers(&self, priority: Priority) -> usize {
+        let own = self.memory().saturating_sub(self.held(Resource::Buffers));
+        self.room_beside(own, priority)
+    }
+
+    fn room_beside(&self, own: usize, priority: Priority) -> usize {
         let free = self.accounts.free_memory();
         let factor = match priority {
             Priority::Normal => 1,
@@ -409,7 +420,7 @@ impl Account {
             Priority::Resume => 15,
         };
         let max = free.saturating_mul(factor);
-        max.saturating_sub(self.memory()).min(free)
+        max.saturating_sub(own).min(free)
     }
 
     /// Returns whether a client may read more of an incomplete message, of which it has `bytes`.
@@ -504,7 +515,7 @@ impl Account {
         has_room.then(|| self.charge(Resource::Memory, bytes))
     }
 
-    /// Asks the stored sessions of removed and banned logins to give way. This never waits.
+    /// Asks stored sessions whose clients are absent to give way. This never waits.
     pub fn report_shortage(&self, resource: Resource) {
         if let Some(mut short) = self.accounts.short.try_lock()
             && short.len() < MAX_REPORTED

@@ -37,7 +37,9 @@ pub enum IncidentKind {
     QueueTimeout,
     /// A unique index skips most rows.
     RowsSkipped,
-    /// Stored sessions of a removed or banned login have given way.
+    /// A session holds messages for a client that has been absent for long.
+    SessionAbandoned,
+    /// Sessions of absent clients have given way.
     SessionsEvicted,
     /// One route stalls the others on its session.
     SharedSessionStalled,

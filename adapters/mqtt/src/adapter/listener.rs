@@ -1,5 +1,6 @@
 //! The adapter for MQTT listeners. One [`MqttServer`] serves all of them.
 
+mod abandoned;
 mod validate;
 
 use std::cmp::Reverse;
@@ -263,21 +264,20 @@ impl Component<MqttListener> for MqttServer {
             let mut slow =
                 Incident::slow_subscriber(Arc::clone(&listener), name.as_deref(), missed);
             if overflows > 0 {
-                let limits = "see `mqtt.queue_bytes` and `mqtt.queue_messages`, or \
-                                 `store.max_bytes` if the store is over 70% full";
+                let limits = "see `mqtt.queue_bytes` and `mqtt.queue_messages`, or for a stored \
+                              session `store.max_bytes` and `limits.max_held_bytes`";
                 slow.message = slow.message.map_text(|text| format!("{text}; {limits}"));
             }
-            let login = metrics.last_evicted.lock().clone();
-            let login = weida_engine::Untrusted(login.as_ref().map_or("", |login| login.as_str()));
             let evicted = Incident {
                 kind: IncidentKind::SessionsEvicted,
                 subject: Arc::clone(&listener),
-                message: format!("stored sessions of the removed or banned login {login:?} were deleted at a limit").into(),
+                message: metrics.last_eviction.lock().clone(),
                 count: metrics.sessions_evicted.get(),
             };
             [slow, evicted, metrics.id_conflicts.incident(listener)]
         });
-        incidents.collect()
+        let abandoned = abandoned::incidents(self.session_table());
+        incidents.chain(abandoned).collect()
     }
 }
 

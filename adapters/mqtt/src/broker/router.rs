@@ -13,7 +13,9 @@ mod shared;
 mod trie;
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -33,8 +35,8 @@ use super::session::stored_key::StoredKey;
 use super::settlement::FanOutTracker;
 use super::waiting_sinks::WaitingSinks;
 use crate::broker::session::{
-    BlockedPublishSlot, EnqueueResult, HeldCopy, JournalToken, MessageCopy, Session, SessionRouter,
-    Subscription, WakeList,
+    BlockedPublishSlot, CommitWaiter, EnqueueResult, HeldCopy, Journal, JournalToken, MessageCopy,
+    Session, SessionRouter, StoreHealth, Subscription, WakeList,
 };
 use crate::codec::{SubscriptionIds, TopicFilter, TopicName};
 
@@ -82,11 +84,35 @@ pub(crate) struct Waits {
     pub(crate) behind: Vec<BehindSubscriber>,
     /// The copies for which there is no memory yet.
     pub(crate) held: Vec<HeldCopy>,
+    /// The commit that frees the memory of copies that exceed the budget.
+    pub(crate) store: Option<StoreWait>,
 }
 
 impl Waits {
     pub(crate) const fn is_empty(&self) -> bool {
-        self.behind.is_empty() && self.held.is_empty()
+        self.behind.is_empty() && self.held.is_empty() && self.store.is_none()
+    }
+}
+
+/// A message that exceeds the memory budget until it is in the store.
+#[derive(Debug)]
+pub(crate) struct StoreWait {
+    journal: Arc<dyn Journal>,
+    commit: JournalToken,
+    /// The size of the message.
+    pub(crate) bytes: usize,
+}
+
+impl StoreWait {
+    /// Waits until the message is written, or the store is full. A full store may need the
+    /// publisher's own acknowledgements to get room.
+    pub(crate) async fn wait(self) {
+        let mut waiter = CommitWaiter::new(&self.journal);
+        poll_fn(|cx| match waiter.poll(self.commit, cx) {
+            Poll::Pending if self.journal.health() != StoreHealth::Full => Poll::Pending,
+            Poll::Pending | Poll::Ready(()) => Poll::Ready(()),
+        })
+        .await;
     }
 }
 
@@ -125,6 +151,8 @@ pub(crate) struct FanOutResult {
     pub(crate) congested: bool,
     /// Commits when all copies are persisted.
     pub(crate) commit: JournalToken,
+    /// Set if the publisher must pause, whether or not it passed [`Waits`].
+    pub(crate) store_wait: Option<StoreWait>,
 }
 
 impl SessionRouter for Router {
@@ -459,6 +487,7 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
             return;
         };
         self.result.matched += 1;
+        let bytes = copy.message.cost();
         let wakes = self.context.wakes.as_deref_mut();
         let blocked_slot = self.context.blocked_slot;
         // A paused client could not acknowledge its own copies.
@@ -481,6 +510,14 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
             // Make the publisher yield so that the subscriber's driver can run.
             self.result.congested = true;
             return;
+        }
+        if enqueued == EnqueueResult::AwaitsStore {
+            let journal = Arc::clone(session.persister().journal());
+            self.result.store_wait = Some(StoreWait {
+                journal,
+                commit,
+                bytes,
+            });
         }
         if enqueued == EnqueueResult::Congested {
             self.result.congested = true;

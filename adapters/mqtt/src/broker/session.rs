@@ -4,6 +4,7 @@
 //! its connections. The router only deals with sessions. While a client is connected, its driver
 //! task owns the in-flight messages; on disconnect they return to the session.
 
+mod absent;
 mod blocked;
 mod budget;
 mod buffers;
@@ -41,6 +42,7 @@ use tokio::time::Instant;
 use weida_engine::SessionKey;
 use weida_engine::metrics::LossCause;
 
+pub(crate) use absent::LongAbsence;
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
 pub(crate) use budget::{
     FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, Reader, Reservation, SMALL_BYTES,
@@ -60,7 +62,7 @@ pub(crate) use journal::{
 };
 pub(crate) use key::TableKey;
 pub(crate) use queue::{
-    BacklogEntry, EnqueueResult, Line, OutboundQueue, PullLimits, ReceiverLimits, StoredCopy,
+    EnqueueResult, Line, OutboundQueue, PullLimits, ReceiverLimits, Shortage, StoredCopy,
 };
 pub(crate) use slots::{PrincipalLimits, SessionSlot, SessionSlots};
 pub(crate) use subscriptions::{Subscription, Subscriptions};
@@ -124,6 +126,10 @@ pub(crate) struct Session {
     has_stored_will: AtomicBool,
     /// Whether the store lost the subscriptions, and the client has yet to get Session Present = 0.
     pub(crate) has_lost_subscriptions: AtomicBool,
+    /// When the session began, as a timestamp of the store's clock.
+    pub(crate) created_at: u64,
+    /// Whether the session has had more than one connection.
+    pub(crate) was_resumed: AtomicBool,
 }
 
 /// A session's most recent connection and its permissions.
@@ -166,6 +172,8 @@ impl Session {
             persistent: AtomicBool::new(false),
             has_stored_will: AtomicBool::new(false),
             has_lost_subscriptions: AtomicBool::new(false),
+            created_at: 0,
+            was_resumed: AtomicBool::new(false),
         };
         session.recharge(Cost::default(), Cost::SESSION);
         session
@@ -342,9 +350,16 @@ impl Session {
         self.persistent.store(persistent, Ordering::Relaxed);
     }
 
-    /// Stops routes from waiting for a client that is offline or makes no progress.
-    pub(crate) fn stall(&self) {
-        self.outbound().stall();
+    /// Stops routes from waiting for a client that is offline or makes no progress, and moves its
+    /// queue to the store.
+    pub(crate) fn stall(self: &Arc<Self>) {
+        let mut outbound = self.outbound();
+        outbound.stall();
+        let needs_spill = outbound.request_spill();
+        drop(outbound);
+        if needs_spill {
+            self.deadlines.spills.add(self);
+        }
         self.shares.release_routes();
     }
 

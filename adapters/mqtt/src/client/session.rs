@@ -19,7 +19,6 @@ use super::reload::Handover;
 use super::retained::RetainedTracker;
 use super::retirement::SessionRetirement;
 use super::subscriptions::Subscriptions;
-use crate::broker::session::BacklogEntry;
 use crate::broker::session::message::Message;
 use crate::broker::store::{BrokerRows, StoredSession};
 use crate::codec::{Publish, QoS, TopicFilter};
@@ -133,11 +132,7 @@ impl ClientSession {
             );
         }
         self.inbox.restore(persister, &stored.received);
-        for (entry, released) in stored.copies {
-            // A client session is never paged out, so all of its entries are in memory.
-            let BacklogEntry::InMemory(copy) = entry else {
-                continue;
-            };
+        for (copy, released) in stored.copies {
             let publish = Publish {
                 qos: copy.qos,
                 ..copy.message.publish().clone()
@@ -170,10 +165,8 @@ impl ClientSession {
     /// Takes over the unfinished messages of a stored session whose client ID is no longer in use.
     pub(super) fn adopt(&mut self, old_session: StoredSession) {
         let journal = Arc::clone(self.outbox_store.persister().journal());
-        for (entry, released) in &old_session.copies {
-            if let BacklogEntry::InMemory(copy) = entry
-                && !released
-            {
+        for (copy, released) in &old_session.copies {
+            if !released {
                 self.enqueue_stored(&copy.message);
             }
         }

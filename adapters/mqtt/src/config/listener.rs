@@ -13,11 +13,12 @@ use super::SessionExpiry;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct ListenerOptions {
-    /// The longest time that a session lasts without its client. The default is 7 days, or 0 s if
-    /// the store does not sync. Anonymous clients also need `anonymous_sessions`.
+    /// The longest time that a session lasts without its client. The default is `"never"`, or 0 s
+    /// if the store does not sync. An MQTT 5 client can ask for less.
     pub session_expiry_max: Option<SessionExpiry>,
     /// Lets the sessions of anonymous clients outlast their connections. Any client that uses the
     /// same client ID then gets the session's messages.
+    #[default(true)]
     pub anonymous_sessions: bool,
     /// The maximum keep-alive interval of a client.
     #[default(Time::new(1200 * SECOND))]
@@ -40,13 +41,13 @@ pub struct ListenerOptions {
 pub struct ListenerMqtt {
     /// Serves MQTT over WebSocket instead of plain MQTT. Write `{}` for the defaults.
     pub websocket: Option<WebSocket>,
-    /// Maximum number of QoS 1 and 2 messages in one session's queue. By default, only
-    /// `queue_bytes` limits it.
+    /// Maximum number of QoS 1 and 2 messages in one session's queue. By default, no count limits
+    /// it.
     pub queue_messages: Option<Count<1, 1_000_000>>,
     /// Maximum total size of the QoS 1 and 2 messages in one session's queue. A message counts with its
-    /// topic, its properties and 64 bytes.
-    #[default(Size::new(8 * MIB))]
-    pub queue_bytes: Size<KIB, GIB>,
+    /// topic, its properties and 64 bytes. By default, a stored session is limited only by its share of the
+    /// store. Other sessions and shared subscriptions have 8 MiB.
+    pub queue_bytes: Option<Size<KIB, GIB>>,
     /// The overflow policy of a full queue.
     pub queue_full: QueueFull,
     /// The principals whose full queue may block publishers, with `queue_full = "block"`. For all

@@ -12,7 +12,6 @@ use weida_engine::adapter::import::{Conversion, ImportError, Note, Table};
 use weida_engine::config::{GIB, KIB, format_size};
 
 use self::access::{ListenerAccess, RuleSource};
-use super::MAX_MESSAGE_BYTES;
 use super::acl::{AclFile, Login};
 use super::bridges::Bridge;
 use super::conf::{MosquittoConf, Scope};
@@ -212,13 +211,17 @@ fn common_settings(global: &Scope) -> Result<Vec<(&'static str, String)>, Import
     let limit = |key| Ok(global.number(key)?.filter(|limit| *limit > 0));
     let keep_alive = limit("max_keepalive")?.map(|seconds| seconds.min(MAX_KEEP_ALIVE_SECONDS));
     let seconds = keep_alive.unwrap_or(MAX_KEEP_ALIVE_SECONDS);
-    let queue_bytes = limit("max_queued_bytes")?.map_or(MAX_MESSAGE_BYTES, |n| n.clamp(KIB, GIB));
     let mut keys = vec![
-        ("session_expiry_max", quoted(&session_expiry(global)?)),
         ("keep_alive_max", quoted(&format!("{seconds}s"))),
         ("v3_deny_action", quoted("drop")),
-        ("mqtt.queue_bytes", quoted(&format_size(queue_bytes))),
     ];
+    if let Some(expiry) = session_expiry(global)? {
+        keys.push(("session_expiry_max", quoted(&expiry)));
+    }
+    if let Some(bytes) = limit("max_queued_bytes")? {
+        let size = format_size(bytes.clamp(KIB, GIB));
+        keys.push(("mqtt.queue_bytes", quoted(&size)));
+    }
     if keep_alive.is_none() {
         keys.push(("mqtt.keep_alive_zero", quoted("allow")));
     }
@@ -242,10 +245,11 @@ fn common_settings(global: &Scope) -> Result<Vec<(&'static str, String)>, Import
     Ok(keys)
 }
 
-fn session_expiry(global: &Scope) -> Result<String, ImportError> {
+/// Returns `None` if sessions never expire, which is the default.
+fn session_expiry(global: &Scope) -> Result<Option<String>, ImportError> {
     const YEAR_HOURS: u64 = 365 * 24;
     let Some(setting) = global.get("persistent_client_expiration") else {
-        return Ok("never".to_owned());
+        return Ok(None);
     };
     let units = [
         ('h', 1),
@@ -259,9 +263,9 @@ fn session_expiry(global: &Scope) -> Result<String, ImportError> {
         Some(count.saturating_mul(hours))
     });
     match hours.ok_or_else(|| setting.invalid("a duration such as `14d`"))? {
-        hours @ 1..=YEAR_HOURS if hours % 24 == 0 => Ok(format!("{}d", hours / 24)),
-        hours @ 1..=YEAR_HOURS => Ok(format!("{hours}h")),
-        _ => Ok("never".to_owned()),
+        hours @ 1..=YEAR_HOURS if hours % 24 == 0 => Ok(Some(format!("{}d", hours / 24))),
+        hours @ 1..=YEAR_HOURS => Ok(Some(format!("{hours}h"))),
+        _ => Ok(None),
     }
 }
 

@@ -278,6 +278,7 @@ impl ConnectionDriver {
             }
             self.charge_budget(cx)?;
             self.check_timers()?;
+            self.page_out_in_flight(cx);
             if self.should_yield {
                 self.should_yield = false;
                 cx.waker().wake_by_ref();

@@ -181,16 +181,18 @@ impl ServerContext {
         let requested = self.requested_expiry(connect);
         // With MQTT 3.1.1, `requested` is the listener's own limit, which may be 0.
         let is_persistent = requested > 0 || (!connect.version.is_v5() && !connect.clean_start);
-        let is_refused = principal.is_anonymous() && !self.config.options.anonymous_sessions;
+        let granted = self.session_expiry(requested, principal);
+        let is_refused = is_persistent && granted == 0 && principal.is_anonymous();
         let has_warned = &self.metrics.has_warned_of_anonymous_session;
-        if is_persistent && is_refused && !has_warned.swap(true, Ordering::Relaxed) {
+        if is_refused && !has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 listener = &*self.name,
                 "anonymous client asked for a persistent session and gets none, so it misses \
-                 messages while it is offline; set `anonymous_sessions = true` or give it a login"
+                 messages while it is offline; check `anonymous_sessions`, `session_expiry_max` \
+                 and that the store syncs"
             );
         }
-        self.session_expiry(requested, principal)
+        granted
     }
 
     /// Returns whether sessions are written to the store.

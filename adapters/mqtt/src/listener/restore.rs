@@ -19,8 +19,8 @@ use crate::broker::auth::ClientLogin;
 use crate::broker::router::StoredQueues;
 use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
-    BacklogEntry, ConnectionHandle, Cost, DisconnectPolicy, NEVER_EXPIRES, PendingWill, Session,
-    SharedQueue, Subscription, message, return_to_groups,
+    ConnectionHandle, Cost, DisconnectPolicy, NEVER_EXPIRES, PendingWill, Session, SharedQueue,
+    Subscription, message, return_to_groups,
 };
 use crate::broker::store::rows::{FilterRow, PublisherRow, WillRow};
 use crate::broker::store::{LoadedState, StoredRetained, StoredSession, group_hash, identity};
@@ -45,7 +45,7 @@ pub(crate) fn restore(servers: &[Arc<ServerContext>], loaded: LoadedState, clock
                 sessions = ownerless.len(),
                 messages = ownerless
                     .values()
-                    .map(|queue| queue.copies.len())
+                    .map(|queue| queue.copies.len() + queue.paged_out.len())
                     .sum::<usize>(),
                 "keeping the messages of unknown sessions until their clients connect"
             );
@@ -87,7 +87,7 @@ pub(crate) fn restore(servers: &[Arc<ServerContext>], loaded: LoadedState, clock
     if unmatched > 0 {
         warn!(
             sessions = unmatched,
-            "no persistent listener matches some stored sessions, keeping them until they expire"
+            "no persistent listener matches some stored sessions, keeping them for one that has their `mqtt.group`"
         );
     }
     for (server, members) in servers.iter().zip(shared) {
@@ -231,14 +231,13 @@ impl ServerContext {
         // After a crash, the row has the flag even if the client has subscribed again.
         session.has_lost_subscriptions =
             (row.has_lost_subscriptions && stored.filters.is_empty()).into();
+        session.created_at = row.created_at.unwrap_or(stored.left_at);
+        session.was_resumed = (row.was_resumed || row.created_at.is_none()).into();
         // If no ACL rule admits the client, the session gets no permissions and receives nothing.
         let access = self.permissions_of(&login).unwrap_or_default();
         let info = self.connection_info(login, access, None);
-        stored.copies.retain(|(entry, received)| {
-            let BacklogEntry::InMemory(copy) = entry else {
-                // Paged-out messages are checked when they are loaded.
-                return true;
-            };
+        // Paged-out messages are checked when they are loaded.
+        stored.copies.retain(|(copy, received)| {
             // After PUBREC the client has the message, so only the exchange is completed.
             let is_allowed = *received || info.access.may_deliver(copy.message.topic());
             if !is_allowed {
@@ -248,7 +247,9 @@ impl ServerContext {
             is_allowed
         });
         let window = self.protocol_limits.max_inflight_out.into();
-        session.outbound().restore(stored.copies, row.sent, window);
+        session
+            .outbound()
+            .restore(stored.paged_out, stored.copies, row.sent, window);
         if !stored.received.is_empty() {
             session.inbound_qos2().restore(&stored.received);
         }
@@ -281,9 +282,9 @@ impl ServerContext {
         self.sessions.restore(
             Arc::clone(&session),
             &self.shared.slots,
+            stored.left_at,
             ends_at,
             will,
-            clock,
         );
         Some((session, stored.shares))
     }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use weida_engine::adapter::{IdConflicts, SlowSubscriber};
 use weida_engine::metrics::{self as general, Histogram, LossCause, MetricsScope};
-use weida_engine::{DropCause, Principal};
+use weida_engine::{DropCause, Reason};
 
 use super::{
     CloseCause, Counter, Gauge, LossCounter, Operation, PublishResult, RejectionCause, Traffic,
@@ -45,10 +45,10 @@ pub struct ListenerMetrics {
     sessions_connected: Gauge,
     /// Sessions without a connection.
     pub sessions_offline: Gauge,
-    /// Sessions of removed or banned logins that were deleted at a limit.
+    /// Sessions of absent clients that were deleted to make room.
     pub sessions_evicted: Counter,
-    /// The login of the last of them.
-    pub(crate) last_evicted: Mutex<Option<Principal>>,
+    /// The description of the last of them, for the alarm.
+    pub(crate) last_eviction: Mutex<Reason>,
     /// Accepted connections.
     pub accepted: Counter,
     /// Successful logins with MQTT 3.1.1 and MQTT 5.
@@ -117,7 +117,7 @@ impl ListenerMetrics {
             sessions_connected: Gauge::new(scope, &super::SESSIONS, &[("state", "connected")]),
             sessions_offline: Gauge::new(scope, &super::SESSIONS, &[("state", "away")]),
             sessions_evicted: counter(&super::SESSIONS_EVICTED, &[]),
-            last_evicted: Mutex::default(),
+            last_eviction: Mutex::default(),
             accepted: counter(&general::LISTENER_ACCEPTED, &[]),
             connected: ["3.1.1", "5"].map(|version| {
                 counter(

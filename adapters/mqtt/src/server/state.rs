@@ -107,6 +107,7 @@ impl ServerState {
         let (changes, receiver) = mpsc::channel(RELOAD_CHANNEL_CAPACITY);
         let mut sessions = SessionTable::new(&config.limits, journal);
         sessions.stores_all_wills = config.stores_all_wills;
+        sessions.clock = cx.process.clock.clone();
         let server = Self {
             gateway: cx.process.gateway_id,
             sessions: Arc::new(sessions),

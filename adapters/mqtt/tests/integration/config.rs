@@ -112,9 +112,12 @@ fn invalid_listener_settings_are_reported() {
             "mqtt.websocket = { paths = ['mqtt'], origins = ['ui.example'] }",
             &["E020", "E020"],
         ),
-        ("session_expiry_max = 'never'", &["E055"]),
+        (
+            "session_expiry_max = 'never'\nanonymous_sessions = false",
+            &["E055"],
+        ),
         ("session_expiry_max = 60", &["E006"]),
-        ("session_expiry_max = '1d'\nanonymous_sessions = true", &[]),
+        ("session_expiry_max = '1d'", &[]),
     ] {
         let mut diagnostics = Diagnostics::default();
         instance::<MqttListener>(&format!("{LISTENER}{keys}"), &settings(), &mut diagnostics);
@@ -129,13 +132,11 @@ fn invalid_listener_settings_are_reported() {
 
 #[test]
 fn default_session_expiry_follows_the_store() {
-    let table = format!("{LISTENER}anonymous_sessions = true");
     let mut diagnostics = Diagnostics::default();
-    let synced = instance::<MqttListener>(&table, &settings(), &mut diagnostics).options;
-    let week = SessionExpiry::After(Duration::from_secs(7 * 86_400));
-    assert_eq!(synced.session_expiry_max, Some(week));
+    let synced = instance::<MqttListener>(LISTENER, &settings(), &mut diagnostics).options;
+    assert_eq!(synced.session_expiry_max, Some(SessionExpiry::Never));
     let in_memory =
-        instance::<MqttListener>(&table, &GatewaySettings::default(), &mut diagnostics).options;
+        instance::<MqttListener>(LISTENER, &GatewaySettings::default(), &mut diagnostics).options;
     assert_eq!(in_memory.session_expiry_max, Some(SessionExpiry::ZERO));
     assert_eq!(in_memory.mqtt.durable_sessions, DurableSessions::Process);
     assert!(diagnostics.is_empty());
@@ -255,8 +256,8 @@ async fn probe_logs_in_without_taking_over_the_session() {
 
 #[test]
 fn anonymous_clients_do_not_cost_the_others_their_sessions() {
-    let table = "bind = '127.0.0.1:0'\nauth = ['password', 'anonymous']";
+    let table =
+        "bind = '127.0.0.1:0'\nauth = ['password', 'anonymous']\nanonymous_sessions = false";
     let options = instance::<MqttListener>(table, &settings(), &mut Diagnostics::default()).options;
-    let week = SessionExpiry::After(Duration::from_secs(7 * 86_400));
-    assert_eq!(options.session_expiry_max, Some(week));
+    assert_eq!(options.session_expiry_max, Some(SessionExpiry::Never));
 }

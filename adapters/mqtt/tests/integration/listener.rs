@@ -3,6 +3,7 @@
 #[path = "../common/fixtures.rs"]
 mod common;
 
+mod absent;
 mod access;
 mod accounts;
 mod blocked;

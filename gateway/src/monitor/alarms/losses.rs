@@ -102,8 +102,8 @@ const fn remedy_for_other_part(cause: LossCause) -> &'static str {
             "Raise the subscriber's Maximum Packet Size, or send smaller messages."
         }
         LossCause::SessionEnded => {
-            "Repeat the messages that still apply. If the client stays away that long, give it a \
-             longer session expiry."
+            "Repeat the messages that still apply. Give the client a longer session expiry, or, if \
+             its session was evicted, raise the limit that `sessions_evicted` names."
         }
         _ => "",
     }

@@ -124,6 +124,7 @@ impl AlarmCode {
             IncidentKind::PublishDenied => Self::PublishDenied,
             IncidentKind::QueueTimeout => Self::QueueTimeout,
             IncidentKind::RowsSkipped => Self::RowsSkipped,
+            IncidentKind::SessionAbandoned => Self::SessionAbandoned,
             IncidentKind::SessionsEvicted => Self::SessionsEvicted,
             IncidentKind::SharedSessionStalled => Self::SharedSessionStalled,
             IncidentKind::SiteFilterMismatch => Self::SiteFilterMismatch,
@@ -481,11 +482,18 @@ alarms! {
          subscribe) for a minute. It ends when a client is served, or the attempts stop.",
         OF_CAUSE,
     ),
+    SessionAbandoned = warning(
+        "session_abandoned",
+        "An MQTT session holds messages for a client that has been absent for more than seven days.",
+        "If the client will not return, delete its session with `weida-gateway sessions end NUMBER \
+         --purge`.",
+    )
+    .lasting(60),
     SessionsEvicted = warning(
         "sessions_evicted",
-        "Stored sessions of a removed or banned login were deleted, because a limit was reached.",
-        "Delete the rest with `weida-gateway sessions purge PRINCIPAL`. If the ban was a mistake, \
-         remove it.",
+        "MQTT sessions of absent clients were deleted, because [their room was \
+         needed](../reference/protocols/mqtt.md#when-sessions-give-way).",
+        "Raise the limit that the message names. Give clients with random IDs a clean session.",
     )
     .lasting(10 * 60),
     MemoryHigh = warning(

@@ -51,7 +51,7 @@ fn only_an_unoptimized_build_warns_once_at_its_start() {
 
 #[test]
 fn refused_anonymous_session_is_logged_once_and_raises_no_alarm() {
-    let gateway = BlockingGateway::run(MQTT);
+    let gateway = BlockingGateway::run(&format!("{MQTT}anonymous_sessions = false"));
     for id in [b"a", b"b"] {
         // MQTT 3.1.1 without flags: a persistent session, and no login.
         let mut client = gateway.dial();

@@ -1,7 +1,5 @@
 //! Configuration checks that are specific to MQTT listeners.
 
-use std::time::Duration;
-
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{ComponentSpec, EndContext, GatewaySettings, Instance};
 use weida_engine::config::{Diagnostics, Section, format_size};
@@ -12,8 +10,6 @@ use crate::config::{
     AuthMethod, DurableSessions, ListenerMqtt, ListenerSourceConfig, MAX_PAYLOAD_BYTES, QueueFull,
     SessionExpiry, SinkConfig, TopicFilter, WebSocket, filter,
 };
-
-const DEFAULT_SESSION_EXPIRY: SessionExpiry = SessionExpiry::After(Duration::from_secs(7 * 86_400));
 
 /// Checks one listener, and derives its session settings.
 pub(super) fn listener(
@@ -109,8 +105,8 @@ fn sessions(
     let is_anonymous = listener.common.auth.contains(&AuthMethod::Anonymous);
     let has_no_login = listener.common.auth == [AuthMethod::Anonymous];
     let anonymous_problem = (has_no_login && !options.anonymous_sessions).then_some((
-        "any anonymous client could take over a session by using its client ID",
-        "add `anonymous_sessions = true` to this listener, or remove \"anonymous\" from `auth`",
+        "all clients are anonymous, and `anonymous_sessions` is false",
+        "remove `session_expiry_max` or `anonymous_sessions` from this listener",
     ));
     let problem = store_problem.or(anonymous_problem);
     if let Some((reason, help)) = problem
@@ -121,12 +117,12 @@ fn sessions(
             format!("`session_expiry_max` lets sessions outlast their connections, but {reason}");
         out.error("E055", section.value("session_expiry_max"), message, help);
     }
-    if options.anonymous_sessions && !is_anonymous {
+    if section.has("anonymous_sessions") && options.anonymous_sessions && !is_anonymous {
         report!(out, warning "W015" at section.key("anonymous_sessions"),
             "`anonymous_sessions` has no effect without \"anonymous\" in `auth`";
             help: "remove `anonymous_sessions`");
     }
-    let default = problem.map_or(DEFAULT_SESSION_EXPIRY, |_| SessionExpiry::ZERO);
+    let default = problem.map_or(SessionExpiry::Never, |_| SessionExpiry::ZERO);
     options.session_expiry_max.get_or_insert(default);
     if store_problem.is_some() {
         options.mqtt.durable_sessions = DurableSessions::Process;

@@ -14,7 +14,7 @@
 //! Queues may use three quarters of the budget; the rest is for the buffers of connections. The queue
 //! of a client that reads may grow until it references as much as is free. That of a stalled client
 //! stops at half of the free space, and that of an absent one at an eighth. So many of those each get
-//! less.
+//! less. A stored queue moves the copies beyond its share to the store.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
@@ -157,15 +157,16 @@ impl MemoryBudget {
         self.pressure().stops_reading() || self.shared.is_exceeded()
     }
 
-    /// Returns whether `bytes` more leave half of the budget free, and fit the login's account. The next
-    /// commit frees the copy of an absent client, so that may use the whole budget.
-    pub(super) fn has_spare(&self, bytes: usize, reader: Reader) -> bool {
+    /// Returns whether memory is in demand, so that it should not hold what the store has too.
+    pub(crate) fn is_scarce(&self) -> bool {
+        self.shared.quota.used() > self.queue_limit() / 3
+            || self.account.memory_room(Priority::Normal) < self.account.held(Resource::Buffers)
+    }
+
+    /// Returns whether `bytes` more leave half of the budget free, and fit the login's account.
+    fn has_spare(&self, bytes: usize) -> bool {
         let quota = &self.shared.quota;
-        let limit = match reader {
-            Reader::Absent => quota.limit(),
-            Reader::Reading | Reader::Stalled => quota.limit() / 2,
-        };
-        quota.used() + bytes <= limit
+        quota.used() + bytes <= quota.limit() / 2
             && !self.is_exhausted()
             && self.account.memory_room(Priority::Essential) >= bytes
     }
@@ -322,7 +323,7 @@ impl Reservation {
     /// Returns whether it did.
     pub(super) fn try_set_spare(&mut self, bytes: usize) -> bool {
         let growth = bytes.saturating_sub(self.bytes);
-        let fits = bytes <= self.allowance() || self.budget.has_spare(growth, Reader::Reading);
+        let fits = bytes <= self.allowance() || self.budget.has_spare(growth);
         if fits {
             self.set(bytes);
         }

@@ -156,6 +156,8 @@ impl ConnectionHandle {
             expiry_secs,
             disconnected,
             has_lost_subscriptions: self.session.has_lost_subscriptions.load(Ordering::Relaxed),
+            created_at: self.session.created_at,
+            was_resumed: self.session.was_resumed.load(Ordering::Relaxed),
         }
     }
 

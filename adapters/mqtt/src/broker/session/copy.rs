@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use super::budget::PayloadReservation;
+use super::budget::{COPY_BYTES, PayloadReservation};
 use super::message::Message;
 use super::stored_key::{QueueId, StoredKey};
 use super::{JournalToken, Session};
@@ -33,6 +33,11 @@ pub(crate) struct MessageCopy {
     pub(crate) stored_seq: u64,
     /// The memory charged for the payload.
     pub(crate) payload_reservation: PayloadReservation,
+    /// Whether the copy exceeds the memory budget. It is then not sent before it was moved to the
+    /// store.
+    pub(crate) lacks_memory: bool,
+    /// Whether an earlier connection has sent the copy. Set when it leaves the queue.
+    pub(crate) is_resend: bool,
 }
 
 impl MessageCopy {
@@ -56,6 +61,8 @@ impl MessageCopy {
             queue_id: None,
             stored_seq: 0,
             payload_reservation: PayloadReservation::default(),
+            lacks_memory: false,
+            is_resend: false,
         }
     }
 
@@ -77,6 +84,15 @@ pub(crate) struct InFlightCopy {
     pub(crate) packet_id: PacketId,
     /// Whether PUBREC was received, so that PUBREL is next.
     pub(crate) pubrec_received: bool,
+}
+
+impl InFlightCopy {
+    /// Returns whether it would save memory to leave the message to the store.
+    pub(crate) fn is_worth_spilling(&self) -> bool {
+        // Another member of a shared subscription needs the message if this session ends.
+        let is_needed = self.copy.share.is_some() && !self.pubrec_received;
+        !is_needed && self.copy.message.memory_bytes() > 2 * COPY_BYTES
+    }
 }
 
 /// The key of a stored copy: its queue and its sequence number.

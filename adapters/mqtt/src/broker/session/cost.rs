@@ -5,7 +5,8 @@
 
 use weida_engine::access::account::{Account, Claim, Priority, Resource};
 
-use super::{Journal, SMALL_BYTES, Session, message, will_to_publish};
+use super::queue_reservation::INDEX_ENTRY_BYTES;
+use super::{Journal, SMALL_BYTES, Session, Shortage, message, will_to_publish};
 use crate::codec::Will;
 
 /// The memory of an idle connection and its session, with their allowances.
@@ -203,6 +204,18 @@ impl Session {
         }
         let (_, queued) = self.outbound().backlog();
         queued + self.charges.lock().total.store
+    }
+
+    /// Returns the approximate bytes that the end of the session would free for a `shortage`.
+    pub(crate) fn held_bytes(&self, shortage: Shortage) -> usize {
+        match shortage {
+            Shortage::Store => self.stored_bytes(),
+            Shortage::Memory => {
+                let (copies, _) = self.outbound().backlog();
+                copies * INDEX_ENTRY_BYTES + self.charges.lock().total.memory
+            }
+            Shortage::Index => self.outbound().index_bytes(),
+        }
     }
 
     /// Refunds everything, when the session ends or is dropped.

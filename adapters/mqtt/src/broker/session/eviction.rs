@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use weida_engine::metrics::LossCause;
 
 use super::table::SessionState;
-use super::{DisconnectRequest, Session, SessionTable, TableKey};
+use super::{DisconnectRequest, LongAbsence, Session, SessionTable, TableKey};
 
 /// The least time between two searches for revoked sessions. Any refused client can cause one.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,6 +55,51 @@ impl SessionTable {
         }
     }
 
+    /// Returns the sessions that may give way, in the order in which they do.
+    pub(crate) fn absent_in_order(&self) -> Vec<Arc<Session>> {
+        self.absent.lock().in_order(&self.clock).cloned().collect()
+    }
+
+    /// Returns whether the sessions that may give way hold at least `amount` together.
+    pub(crate) fn absent_hold(&self, amount: usize, held: impl Fn(&Session) -> usize) -> bool {
+        let mut total = 0;
+        self.absent.lock().in_order(&self.clock).any(|session| {
+            total += held(session);
+            total >= amount
+        })
+    }
+
+    /// Returns the sessions that have been absent for more than seven days.
+    pub(crate) fn long_absences(&self) -> Vec<LongAbsence> {
+        self.absent.lock().long_absences(&self.clock)
+    }
+
+    /// Ends the first session that may give way and for which `helps` is true, and returns it. The
+    /// caller must hold an atomic batch.
+    pub(crate) fn evict_absent(&self, helps: impl Fn(&Session) -> bool) -> Option<Arc<Session>> {
+        loop {
+            let absent = self.absent.lock();
+            let first = Arc::clone(
+                absent
+                    .in_order(&self.clock)
+                    .find(|session| helps(session))?,
+            );
+            drop(absent);
+            // This fails only if the session has left the index meanwhile.
+            let is_same = |found: &Session| found.number() == first.number();
+            if let Some(session) = self.end_offline(&first.table_key, is_same) {
+                return Some(session);
+            }
+        }
+    }
+
+    /// Ends the newest anonymous session that was never resumed, and returns it. The caller must hold
+    /// an atomic batch.
+    pub(crate) fn evict_never_resumed(&self) -> Option<Arc<Session>> {
+        let newest = Arc::clone(self.absent.lock().newest_never_resumed()?);
+        self.end_offline(&newest.table_key, |found| found.number() == newest.number())
+    }
+
     /// Ends `session` if it is still offline. Returns whether it did.
     pub(crate) fn evict(&self, session: &Session) -> bool {
         self.end_offline_if(&session.table_key, |found| {
@@ -62,31 +107,20 @@ impl SessionTable {
         })
     }
 
-    /// Ends one anonymous session for which `is_candidate` is true. Returns whether
-    /// there was one. A connected session frees its slot a moment later.
+    /// Disconnects one anonymous client for whose session `is_candidate` is true. Returns whether
+    /// there was one. Its session ends and frees its slot a moment later.
     pub(crate) fn evict_anonymous(&self, is_candidate: impl Fn(&Session) -> bool) -> bool {
         for stripe in &self.stripes {
-            let _batch = self.journal().atomic_batch();
-            let mut stripe = stripe.lock();
-            let found = stripe.iter().find(|(_, entry)| {
-                let is_closing = matches!(&entry.state, SessionState::Online(connection)
-                    if connection.close_reason().is_some());
-                entry.slot.is_anonymous() && !is_closing && is_candidate(&entry.session)
-            });
-            let Some((key, entry)) = found else {
-                continue;
-            };
-            if let SessionState::Online(connection) = &entry.state {
-                connection.close(DisconnectRequest::Evicted);
-                return true;
+            for entry in stripe.lock().values() {
+                if let SessionState::Online(connection) = &entry.state
+                    && entry.slot.is_anonymous()
+                    && connection.close_reason().is_none()
+                    && is_candidate(&entry.session)
+                {
+                    connection.close(DisconnectRequest::Evicted);
+                    return true;
+                }
             }
-            let key = key.clone();
-            let ended = self.remove_session(&mut stripe, &key, LossCause::SessionEnded);
-            drop(stripe);
-            if let Some(ended) = ended {
-                ended.finish();
-            }
-            return true;
         }
         false
     }

@@ -1,8 +1,7 @@
 //! A copy that stays with its publisher while memory is short.
 //!
-//! The subscriber is not at fault: it reads and its queue is far from its limit, or it is offline and
-//! its queue is in the store. The publisher gets no acknowledgement and is not read until the copy is
-//! queued. Its message stays charged to it.
+//! The subscriber is not at fault: it reads, and its queue is far from its limit. The publisher gets
+//! no acknowledgement and is not read until the copy is queued. Its message stays charged to it.
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -276,6 +276,9 @@ pub(crate) struct SessionRecord<'a> {
     /// For an offline client: the disconnect time and the first sequence number that was not sent.
     pub(crate) disconnected: Option<(Instant, u64)>,
     pub(crate) has_lost_subscriptions: bool,
+    /// A timestamp of the store's clock.
+    pub(crate) created_at: u64,
+    pub(crate) was_resumed: bool,
 }
 
 /// A journal that persists nothing.

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use weida_engine::store::{ProvisionalTime, StoreClock};
 
 use super::PayloadCharge;
+use super::budget::COPY_BYTES;
 use crate::codec::{Publish, TopicName};
 
 /// A published message. All subscribers' copies share one instance.
@@ -22,6 +23,8 @@ pub(crate) struct Message {
     /// Whether the expiry is at most the end of a route's `timeout`.
     pub(crate) has_timeout: bool,
     cost: usize,
+    /// Whether this is a [`stub`](Self::stub).
+    is_stub: bool,
     /// Location in the store, once a copy has been written.
     stored: OnceLock<ContentLocation>,
     /// The payload's charge against the memory budget.
@@ -71,6 +74,7 @@ impl Message {
             provisional_expiry: None,
             has_timeout: false,
             cost,
+            is_stub: false,
             stored: OnceLock::new(),
             charge: PayloadCharge::default(),
         }
@@ -93,6 +97,26 @@ impl Message {
             has_timeout: self.has_timeout,
             ..Self::with_expiry(self.publish.clone(), self.received_at, self.expires_at)
         }
+    }
+
+    /// Returns a stand-in without content, for a copy that was sent and only awaits its
+    /// acknowledgement. It has the cost and the location of this message, and must not be sent.
+    pub(super) fn stub(&self) -> Self {
+        Self {
+            cost: self.cost,
+            is_stub: true,
+            stored: self.stored.clone(),
+            ..Self::with_expiry(Publish::default(), self.received_at, None)
+        }
+    }
+
+    pub(super) const fn is_stub(&self) -> bool {
+        self.is_stub
+    }
+
+    /// Returns the size counted against the memory budget.
+    pub(super) const fn memory_bytes(&self) -> usize {
+        if self.is_stub { COPY_BYTES } else { self.cost }
     }
 
     /// Returns the location in the store, calling `choose` if none is set yet.

@@ -3,6 +3,9 @@
 //! QoS 0 copies wait only for the socket, and the oldest are dropped on overflow. QoS 1 and 2
 //! copies wait for the send window or for the client to reconnect, and count against the limits
 //! until they are acknowledged. Control packets bypass the queue.
+//!
+//! In a stored session, memory is only a cache: a QoS 1 or 2 copy that does not fit is kept in the
+//! store alone, whether it is queued or in flight.
 
 mod backlog;
 mod lazy_deque;
@@ -12,7 +15,9 @@ mod overflow;
 mod pacing;
 mod room;
 mod routed;
+mod spill;
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
@@ -21,10 +26,12 @@ use tokio_util::sync::CancellationToken;
 use weida_engine::store::ProvisionalTime;
 
 use self::backlog::Backlog;
-pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
+use self::backlog::BacklogEntry;
+pub(crate) use self::backlog::StoredCopy;
 use self::lazy_deque::LazyDeque;
 use self::missed::{MissedRetained, RetainedVersion};
 pub(crate) use self::pacing::Line;
+pub(crate) use self::room::Shortage;
 use super::blocked::{BlockedCopy, BlockedPublish, BlockedPublishSlot};
 use super::queue_reservation::QueueReservation;
 use super::{
@@ -60,6 +67,8 @@ pub(crate) enum EnqueueResult {
     Queued,
     /// Queued, and the queue is filling up. The publisher should yield.
     Congested,
+    /// Queued beyond the memory budget. The publisher must pause until the copy is committed.
+    AwaitsStore,
     /// Dropped and counted.
     Dropped,
     /// The overflow policy ends the session.
@@ -76,7 +85,7 @@ pub(super) struct PushResult {
     pub(super) wake: bool,
     /// The queue is filling up, so the wake-up must not be deferred.
     pub(super) urgent: bool,
-    /// The client is offline, and the copy must be spilled when it is committed.
+    /// The copy must be spilled when it is committed.
     pub(super) needs_spill: bool,
 }
 
@@ -110,6 +119,14 @@ pub(crate) struct OutboundQueue {
     qos0: LazyDeque<MessageCopy>,
     qos0_bytes: usize,
     unsent: Backlog,
+    /// The copies in `unsent` with a lower sequence number were sent by an earlier connection.
+    sent_below: u64,
+    /// Whether `unsent` may have a copy that [lacks memory](MessageCopy::lacks_memory).
+    is_over_budget: bool,
+    /// Whether the last pull has filled the client's window.
+    is_window_full: bool,
+    /// What the queue has run short of, until other sessions are asked to give way.
+    shortage: Cell<Option<Shortage>>,
     /// Whether a read from the store is in progress.
     is_loading: bool,
     /// Whether the session is listed for a spill after the next commit.
@@ -119,7 +136,8 @@ pub(crate) struct OutboundQueue {
     /// Like `next_expiry`, for the copies that were stored before this boot.
     next_provisional_expiry: Option<Arc<ProvisionalTime>>,
     next_seq: u64,
-    /// Copies that were in flight when the last connection closed, in send order.
+    /// Copies that were in flight when the last connection closed, in send order. A stored session
+    /// has only those here that await PUBCOMP or are from a shared subscription.
     unfinished: LazyDeque<InFlightCopy>,
     /// Number of QoS 1 and 2 copies that are queued or in flight.
     unacked: usize,
@@ -181,6 +199,10 @@ impl OutboundQueue {
             qos0: LazyDeque::default(),
             qos0_bytes: 0,
             unsent: Backlog::new(limits.cache),
+            sent_below: 0,
+            is_over_budget: false,
+            is_window_full: false,
+            shortage: Cell::new(None),
             is_loading: false,
             is_spill_pending: false,
             next_expiry: None,
@@ -408,8 +430,8 @@ impl OutboundQueue {
             let replaces_others = self.unacked_bytes + bytes <= max_bytes;
             let fits_queue = self.blocked.is_empty() && self.fits_queue(bytes);
             let within_limits = fits_queue && (replaces_others || self.fits_account(bytes));
-            if within_limits && let Some(payload_reservation) = self.reserve_or_spill(&copy) {
-                copy.payload_reservation = payload_reservation;
+            if within_limits && (self.reserve_or_spill(&mut copy) || self.overdraw(&mut copy, true))
+            {
                 break;
             }
             // Drop expired messages before live ones.
@@ -417,14 +439,7 @@ impl OutboundQueue {
                 continue;
             }
             let offline = self.client == ClientState::Offline;
-            // Other stored queues give their memory back with the next commit.
-            let awaits_commit = offline && within_limits && self.persister.is_durable();
-            let should_wait = if awaits_commit {
-                self.may_hold(&copy)
-            } else {
-                fits_queue && self.is_worth_a_wait(&copy)
-            };
-            if can_wait && should_wait {
+            if can_wait && fits_queue && self.is_worth_a_wait(&copy) {
                 return Err(copy);
             }
             match full {
@@ -441,7 +456,7 @@ impl OutboundQueue {
                 QueueFull::DropOldest | QueueFull::DropOldestQos0First => {
                     self.count_overflow(full);
                     // Copies in flight cannot be evicted.
-                    let Some(oldest) = self.unsent.pop() else {
+                    let Some(oldest) = self.unsent.remove_first_from(self.sent_below) else {
                         return Ok((self.reject(copy), JournalToken::COMMITTED));
                     };
                     if let Some(version) = oldest.retained_version() {
@@ -458,10 +473,13 @@ impl OutboundQueue {
                 }
             }
         }
+        let lacks_memory = copy.lacks_memory;
         let commit = self.append(copy);
         let congested =
             self.unacked * 2 > self.limits.messages || self.unacked_bytes * 2 > self.limits.bytes;
-        let enqueued = if congested {
+        let enqueued = if lacks_memory {
+            EnqueueResult::AwaitsStore
+        } else if congested {
             EnqueueResult::Congested
         } else {
             EnqueueResult::Queued
@@ -494,15 +512,16 @@ impl OutboundQueue {
         let used = self.unacked_bytes + other_bytes;
         let max = self.limits.bytes;
         // A client that keeps up does not miss a large message because small ones are ahead of it.
-        self.may_grow(count)
-            && (count == 0 || used + bytes <= max || (used <= max / 2 && self.keeps_up()))
+        let fits_size = count == 0 || used + bytes <= max || (used <= max / 2 && self.keeps_up());
+        let is_unlimited = !self.limits.is_size_limited && self.persister.is_durable();
+        (fits_size || is_unlimited) && self.may_grow(count)
     }
 
     fn append(&mut self, mut copy: MessageCopy) -> JournalToken {
         self.add_usage(copy.message.cost());
         let commit = self.assign_seq(&mut copy);
         // The new copy is not committed, and would keep those ahead of it in memory.
-        self.spill_if_offline();
+        self.spill_unread();
         self.push_backlog(BacklogEntry::InMemory(copy));
         self.spill();
         commit
@@ -549,7 +568,9 @@ impl OutboundQueue {
     }
 
     fn push_backlog(&mut self, entry: BacklogEntry) {
-        self.track_expiry(entry.expires_at(), entry.provisional_expiry());
+        if entry.seq() >= self.sent_below {
+            self.track_expiry(entry.expires_at(), entry.provisional_expiry());
+        }
         self.unsent.push_back(entry);
     }
 
@@ -579,16 +600,18 @@ impl OutboundQueue {
         self.was_woken_urgently = false;
         self.update_gauges();
         let mut pulled_bytes = 0;
-        for _ in 0..pull.window {
-            if pulled_bytes >= pull.bytes {
-                break;
-            }
-            let Some(copy) = self.unsent.pop_in_memory() else {
+        let mut window = pull.window;
+        while window > 0 && pulled_bytes < pull.bytes && !self.awaits_store() {
+            let Some(mut copy) = self.unsent.pop_in_memory() else {
                 break;
             };
+            copy.is_resend = copy.seq < self.sent_below;
+            copy.lacks_memory = false;
+            window -= 1;
             pulled_bytes += copy.message.cost();
             into.push_back(copy);
         }
+        self.is_window_full = window == 0;
         while pulled_bytes < pull.bytes {
             let Some(copy) = self.qos0.pop_front() else {
                 break;

@@ -13,9 +13,18 @@ use super::journal::Journal;
 use super::message::Message;
 
 /// The approximate memory of a copy that is only in the store, in the indexes of queue and store.
-const INDEX_ENTRY_BYTES: usize = 128;
+pub(super) const INDEX_ENTRY_BYTES: usize = 128;
 /// The approximate size of a stored copy beside the cost of its message.
 const ROW_BYTES: usize = 32;
+
+/// What is left of a limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Room {
+    Ample,
+    /// The limit is near.
+    Low,
+    Exhausted,
+}
 
 /// One queue's part of a [`MemoryBudget`].
 #[derive(Debug)]
@@ -25,7 +34,7 @@ pub(crate) struct QueueReservation {
     /// Total size of the messages that the queue references.
     pub(super) referenced: usize,
     /// This queue's part of the budget's `index_bytes`.
-    index_bytes: usize,
+    pub(super) index_bytes: usize,
     /// The number and the size of the copies in the store.
     stored: (usize, usize),
 }
@@ -65,17 +74,6 @@ impl QueueReservation {
         Some(payload_reservation)
     }
 
-    /// Reserves memory beyond the queue's fair share, for a copy that is on its way to the store.
-    #[must_use = "dropping this releases the reserved bytes"]
-    pub(super) fn try_reserve_spare(
-        &mut self,
-        message: &Message,
-        reader: Reader,
-    ) -> Option<PayloadReservation> {
-        let has_spare = self.overhead.budget.has_spare(message.cost(), reader);
-        has_spare.then(|| self.force_reserve(message))
-    }
-
     /// Reserves memory for copies that are being read from the store, within the queue's fair share.
     /// A read that `is_needed` for any progress waits only while the login has no room at all.
     pub(super) fn try_reserve_read(&self, bytes: usize, is_needed: bool) -> Option<Reservation> {
@@ -111,6 +109,10 @@ impl QueueReservation {
         self.overhead.budget.reservation()
     }
 
+    pub(super) fn budget(&self) -> &MemoryBudget {
+        &self.overhead.budget
+    }
+
     pub(super) fn account(&self) -> &Account {
         self.overhead.budget.account()
     }
@@ -132,25 +134,44 @@ impl QueueReservation {
         journal: &dyn Journal,
         priority: Priority,
     ) -> bool {
-        self.may_index(priority) && self.has_store_room(bytes, journal, priority)
+        self.login_index_room(priority) != Room::Exhausted
+            && self.store_room(bytes, journal, priority) != Room::Exhausted
     }
 
-    /// Returns whether the login has the memory to index another stored copy.
-    pub(super) fn may_index(&self, priority: Priority) -> bool {
-        self.account()
-            .admit_memory(Claim::Delivery, INDEX_ENTRY_BYTES, priority)
+    /// Returns the login's memory for the index entry of another stored copy. Its messages in memory
+    /// do not count, because the entry is what lets a message leave the memory.
+    pub(super) fn login_index_room(&self, priority: Priority) -> Room {
+        let account = self.account();
+        let room = account.memory_room_without_buffers(priority);
+        if room < INDEX_ENTRY_BYTES {
+            account.report_shortage(Resource::Memory);
+            account.record_memory_refusal(Claim::Delivery);
+            Room::Exhausted
+        } else if room < account.held(Resource::Memory) / 8 {
+            Room::Low
+        } else {
+            Room::Ample
+        }
     }
 
-    /// Returns whether the login's share of the store has room for a copy whose message costs `bytes`.
-    pub(super) fn has_store_room(
+    /// Returns the room in the login's share of the store for a copy whose message costs `bytes`.
+    pub(super) fn store_room(
         &self,
         bytes: usize,
         journal: &dyn Journal,
         priority: Priority,
-    ) -> bool {
+    ) -> Room {
         let account = self.account();
-        let in_store = account.store_room(|| journal.space(), priority);
-        account.admit(Resource::Store, bytes + ROW_BYTES, in_store)
+        let mut used = 0;
+        let space = || journal.space().inspect(|space| used = space.bytes);
+        let room = account.store_room(space, priority);
+        if !account.admit(Resource::Store, bytes + ROW_BYTES, room) {
+            Room::Exhausted
+        } else if (room as u64) < used / 16 {
+            Room::Low
+        } else {
+            Room::Ample
+        }
     }
 
     /// Records the number of index entries, even above the limit.
@@ -164,18 +185,25 @@ impl QueueReservation {
         }
     }
 
-    /// Returns whether the index may grow. It must leave half of its size free for other queues.
-    pub(super) fn has_index_room(&self) -> bool {
+    /// Returns the room for the index to grow. It must leave half of its size free for other queues.
+    pub(super) fn index_room(&self) -> Room {
         let budget = &self.overhead.budget.shared;
-        budget.index_bytes.load(Relaxed) + self.index_bytes / 2
-            < max_index_bytes(budget.quota.limit())
+        let claimed = budget.index_bytes.load(Relaxed) + self.index_bytes / 2;
+        let max = max_index_bytes(budget.quota.limit());
+        if claimed >= max {
+            Room::Exhausted
+        } else if claimed >= max - max / 8 {
+            Room::Low
+        } else {
+            Room::Ample
+        }
     }
 
     /// Reserves memory for a previously accepted copy, ignoring the limit.
     #[must_use = "dropping this releases the reserved bytes"]
     pub(crate) fn force_reserve(&mut self, message: &Message) -> PayloadReservation {
         let (per_copy, content) = split_cost(message);
-        self.referenced += message.cost();
+        self.referenced += message.memory_bytes();
         let new = self.overhead.bytes + per_copy;
         self.overhead.borrow_for(self.referenced.max(new));
         self.overhead.resize(new);
@@ -194,7 +222,7 @@ impl QueueReservation {
     /// Releases the per-copy cost of `message`. The payload is released with its
     /// [`PayloadReservation`].
     pub(crate) fn release(&mut self, message: &Message) {
-        self.referenced = self.referenced.saturating_sub(message.cost());
+        self.referenced = self.referenced.saturating_sub(message.memory_bytes());
         let remaining = self.overhead.bytes.saturating_sub(split_cost(message).0);
         self.overhead.resize(remaining);
         self.overhead.repay(self.referenced);
@@ -217,7 +245,7 @@ impl Drop for QueueReservation {
 
 /// Returns the per-copy cost and the shared cost of a message.
 fn split_cost(message: &Message) -> (usize, usize) {
-    match message.cost() {
+    match message.memory_bytes() {
         cost if cost <= SMALL_BYTES => (cost.max(COPY_BYTES), 0),
         cost => (COPY_BYTES, cost),
     }

@@ -54,6 +54,13 @@ impl SessionSlots {
         self.quota.used() >= self.quota.limit()
     }
 
+    /// Returns whether `principal` has used its share of the sessions of all listeners.
+    pub(crate) fn is_used_up_by(&self, principal: &Principal, max: PrincipalLimits) -> bool {
+        self.sessions
+            .acquire(principal, limits(max.in_total))
+            .is_err()
+    }
+
     /// Counts a session of `principal` at `listener`. With `force`, the total limit is ignored.
     pub(crate) fn acquire(
         self: &Arc<Self>,
@@ -62,13 +69,6 @@ impl SessionSlots {
         max: PrincipalLimits,
         force: bool,
     ) -> Result<SessionSlot, LimitReached> {
-        // The quota limits the total.
-        let limits = |per_principal| SessionLimits {
-            total: usize::MAX,
-            per_principal,
-            // A login evicts an anonymous session instead.
-            anonymous: usize::MAX,
-        };
         let permit = self.sessions.acquire(principal, limits(max.in_total))?;
         let mut by_listener = self.by_listener.lock();
         let counter = by_listener.entry(Arc::clone(listener)).or_default();
@@ -83,6 +83,16 @@ impl SessionSlots {
             permit,
             _listener_permit: listener_permit,
         })
+    }
+}
+
+const fn limits(per_principal: usize) -> SessionLimits {
+    SessionLimits {
+        // The quota limits the total.
+        total: usize::MAX,
+        per_principal,
+        // Anonymous sessions give way instead.
+        anonymous: usize::MAX,
     }
 }
 

@@ -1,7 +1,7 @@
-//! Frees the memory of copies for offline sessions once they are in the store.
+//! Frees the memory of copies for absent or slow clients once they are in the store.
 //!
 //! A new copy cannot be spilled before it is committed, and an offline session has no task that would
-//! do that later.
+//! do that later. Nor has a client that does not read.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::{CommitWaiter, Journal, JournalToken, Session};
 
-/// The offline sessions that have copies in memory. Each is listed at most once.
+/// The sessions that have copies to spill. Each is listed at most once.
 #[derive(Debug, Default)]
 pub(super) struct PendingSpills {
     sessions: Mutex<Vec<Weak<Session>>>,
@@ -36,7 +36,10 @@ impl PendingSpills {
             }
             poll_fn(|cx| waiter.poll(commit, cx)).await;
             for session in sessions.iter().filter_map(Weak::upgrade) {
-                session.outbound().spill_if_offline();
+                let is_awaited = session.outbound().finish_spill();
+                if is_awaited {
+                    session.waker.wake();
+                }
             }
         }
     }

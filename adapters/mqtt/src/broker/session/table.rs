@@ -4,7 +4,7 @@
 //!         acquire                      release, expiry > 0
 //! none ------------>  online  ------------------------------> offline
 //!                     ^   |                                   | |
-//!                     |   +--- release, expiry 0 ---> none <--+ | expiry, clean start, full queue
+//!                     |   +--- release, expiry 0 ---> none <--+ | expiry, clean start, eviction
 //!                     +----------------------- acquire ---------+
 //! ```
 
@@ -19,6 +19,7 @@ use weida_engine::adapter::ClientSession;
 use weida_engine::metrics::LossCause;
 use weida_engine::store::{ProvisionalTime, StoreClock};
 
+use super::absent::AbsentSessions;
 use super::deadlines::Deadlines;
 use super::eviction::RevokedSessions;
 use super::key::{BuildIdentityHasher, TableKey};
@@ -46,6 +47,10 @@ pub(crate) struct SessionTable {
     /// read lock while it publishes an event, so that none follows that report.
     pub(crate) has_reported_shutdown: RwLock<bool>,
     pub(super) revoked: Mutex<RevokedSessions>,
+    /// Locked after a stripe, and before a session's queue.
+    pub(super) absent: Mutex<AbsentSessions>,
+    /// The clock of the times in the store.
+    pub(crate) clock: StoreClock,
     pub(super) takeovers_per_minute: usize,
     /// How long a takeover waits for the existing connection to release the session.
     pub(super) takeover_timeout: Duration,
@@ -80,6 +85,8 @@ impl SessionState {
 /// The deadlines of an offline session.
 #[derive(Debug)]
 pub(super) struct OfflineDeadlines {
+    /// When the client left, as a timestamp of the store's clock.
+    pub(super) left_at: u64,
     /// `None` if the session never expires.
     expires_at: Option<Instant>,
     /// Replaces `expires_at` once the downtime before this boot is known.
@@ -133,6 +140,8 @@ impl SessionTable {
             interrupted: Mutex::default(),
             has_reported_shutdown: RwLock::default(),
             revoked: Mutex::default(),
+            absent: Mutex::default(),
+            clock: StoreClock::default(),
             transient: Persister::new(journal, None),
             takeovers_per_minute: limits.takeovers_per_minute.get(),
             takeover_timeout: Duration::from_secs(5),
@@ -169,7 +178,7 @@ impl SessionTable {
         self.stripes.iter().map(|stripe| stripe.lock().len()).sum()
     }
 
-    /// Expires sessions, publishes delayed wills and spills the queues of offline sessions. Never
+    /// Expires sessions, publishes delayed wills and spills queues after their commits. Never
     /// returns.
     pub(crate) async fn run_deadlines(&self) {
         let spills = self.deadlines.spills.run(self.journal());
@@ -249,20 +258,22 @@ impl SessionTable {
     }
 
     /// Inserts an offline session from the store, ignoring the session limits. Ends it instead if
-    /// its key is taken. `expires_at` is a timestamp of `clock`.
+    /// its key is taken. The times are timestamps of the store's clock.
     pub(crate) fn restore(
         &self,
         session: Arc<Session>,
         slots: &Arc<SessionSlots>,
+        left_at: u64,
         expires_at: Option<u64>,
         will: Option<(Instant, PendingWill)>,
-        clock: &StoreClock,
     ) {
+        let clock = &self.clock;
         session.set_persistent(true);
         let key = session.table_key.clone();
         let will = will.map(|(at, will)| (at, will.counted()));
         let provisional = expires_at.and_then(|at| clock.provisional(at));
         let offline = OfflineDeadlines {
+            left_at,
             provisional_expiry: provisional.map(Box::new),
             expires_at: expires_at.map(|at| clock.instant(at)),
             will,
@@ -288,6 +299,7 @@ impl SessionTable {
         if let Some(at) = next {
             self.deadlines.set(at, session.number(), key.clone());
         }
+        self.absent.lock().insert(&session, left_at);
         let entry = SessionEntry {
             session,
             state: SessionState::Offline(Box::new(offline)),
@@ -314,6 +326,7 @@ impl SessionTable {
                 if let Some(at) = offline.next_deadline() {
                     self.deadlines.clear(at, session.number());
                 }
+                self.absent.lock().remove(&session, offline.left_at);
                 offline.will.map(|(_, will)| will)
             }
         };
@@ -363,6 +376,7 @@ impl SessionTable {
                 session.persister().save_will(None);
             }
             let offline = OfflineDeadlines {
+                left_at: self.clock.millis(now),
                 expires_at: on_disconnect.expiry().map(|expiry| now + expiry),
                 provisional_expiry: None,
                 will: will
@@ -404,6 +418,7 @@ impl SessionTable {
         }
         drop(outbound);
         if let Some(entry) = stripe.get_mut(key) {
+            self.absent.lock().insert(session, offline.left_at);
             entry.state = SessionState::Offline(Box::new(offline));
             if let Some(at) = next {
                 self.deadlines.set(at, session.number(), key.clone());

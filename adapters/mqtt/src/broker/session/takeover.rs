@@ -282,6 +282,8 @@ impl SessionTable {
                     if let Some(at) = offline.next_deadline() {
                         self.deadlines.clear(at, entry.session.number());
                     }
+                    self.absent.lock().remove(&entry.session, offline.left_at);
+                    entry.session.was_resumed.store(true, Ordering::Relaxed);
                     let client_handle =
                         ConnectionHandle::new(Arc::clone(&entry.session), &request.info);
                     let state = SessionState::Online(Arc::clone(&client_handle));
@@ -350,6 +352,7 @@ impl SessionTable {
         let queue_id = durable.then(|| QueueId::Session(StoredKey::of(&request.key)));
         let mut session = self.new_session(&request.table_key, &request.settings, queue_id);
         session.start_at(first_seq);
+        session.created_at = self.clock.millis(Instant::now());
         Arc::new(session)
     }
 

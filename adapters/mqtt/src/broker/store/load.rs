@@ -23,9 +23,7 @@ use super::rows::{
 use super::writer::StoreWriter;
 use crate::broker::session::message::{ContentLocation, Message};
 use crate::broker::session::stored_key::{QueueId, StoredKey};
-use crate::broker::session::{
-    BacklogEntry, ContentRef, Journal, MessageCopy, NEVER_EXPIRES, StoredCopy,
-};
+use crate::broker::session::{ContentRef, Journal, MessageCopy, NEVER_EXPIRES, StoredCopy};
 use crate::codec::{PacketId, Publish, QoS, SubscriptionId};
 
 /// Principal prefix that marks a broker session. No client principal starts with it.
@@ -34,11 +32,8 @@ pub(super) const BROKER_PRINCIPAL_PREFIX: &str = "broker:";
 /// Rows per scan. A row can be as large as a message.
 const PAGE_ROWS: usize = 128;
 const PAGE_BYTES: u64 = 4 << 20;
-/// The most bytes that are loaded only because a crash has left unknown which copies were in flight.
-/// Further ones stay in the store. They keep their packet identifiers, but get no DUP flag.
-const MAX_PRESUMED_SENT_BYTES: usize = 16 << 20;
-/// The memory of a loaded copy beside the cost of its message.
-const LOADED_COPY_BYTES: usize = 256;
+/// The default of `session_expiry_max` in the versions whose rows have no `created_at`.
+const FORMER_MAX_EXPIRY_SECS: u32 = 7 * 86_400;
 /// Missing spare copies per write.
 const SPARES_PER_BATCH: usize = 1024;
 
@@ -79,8 +74,10 @@ pub(crate) struct StoredSession {
     pub(crate) left_at: u64,
     pub(crate) filters: Vec<FilterRow>,
     pub(crate) received: Vec<PacketId>,
-    /// Queued copies in order, each with whether PUBREC was received.
-    pub(crate) copies: Vec<(BacklogEntry, bool)>,
+    /// The copies that were loaded, in order, each with whether PUBREC was received.
+    pub(crate) copies: Vec<(MessageCopy, bool)>,
+    /// The copies that stay in the store, in order. A session at a broker has none.
+    pub(crate) paged_out: Vec<StoredCopy>,
     /// The originating shared subscription of copies, by sequence number.
     pub(crate) shares: HashMap<u64, StoredKey>,
     pub(crate) will: Option<WillRow<'static>>,
@@ -95,6 +92,7 @@ impl StoredSession {
             filters: Vec::new(),
             received: Vec::new(),
             copies: Vec::new(),
+            paged_out: Vec::new(),
             shares: HashMap::new(),
             will: None,
         }
@@ -109,14 +107,12 @@ impl StoredSession {
         for packet_id in self.received {
             journal.delete_packet_id(self.key, packet_id);
         }
-        for (entry, pubrec_received) in &self.copies {
-            match entry {
-                BacklogEntry::InMemory(copy) => copy.delete_from(journal, *pubrec_received),
-                BacklogEntry::Stored(copy) => {
-                    let key = (QueueId::Session(self.key), copy.seq);
-                    journal.delete_copy(key, ContentRef::Stored(copy.content));
-                }
-            }
+        for (copy, pubrec_received) in &self.copies {
+            copy.delete_from(journal, *pubrec_received);
+        }
+        for copy in &self.paged_out {
+            let key = (QueueId::Session(self.key), copy.seq);
+            journal.delete_copy(key, ContentRef::Stored(copy.content));
         }
         journal.save_will(self.key, None);
         journal.delete_session(self.key);
@@ -166,7 +162,6 @@ impl LoadedStore {
             bodies: BodyRefCounts::for_listeners(),
             shared_queues: HashMap::new(),
             ownerless: HashMap::new(),
-            presumed_sent_bytes: 0,
             placeholder: Arc::new(Message::new(Publish::default(), Instant::now())),
         };
         for table in [Table::Queue, Table::Group] {
@@ -310,10 +305,14 @@ impl StoreScanner<'_> {
         let (rows, _) = self
             .table_with_spares::<SessionRow<'static>>(Table::Session)
             .await?;
-        for (key, row) in rows {
+        for (key, mut row) in rows {
             let Some(key) = keys::owner_of(&key) else {
                 continue;
             };
+            // The gateway chose that expiry, not the client. A configured limit applies later.
+            if row.created_at.is_none() && row.expiry_secs == FORMER_MAX_EXPIRY_SECS {
+                row.expiry_secs = NEVER_EXPIRES;
+            }
             let left_at = row.left_at.unwrap_or(stopped_at);
             sessions.insert(key, StoredSession::new(key, row, left_at));
         }
@@ -434,16 +433,14 @@ struct SharedBody {
     message: Weak<Message>,
 }
 
-/// Assigns loaded copies to their queues. Only copies that may be in flight, have QoS 0 or belong to
-/// a shared subscription are loaded in full; the rest stay in the store.
+/// Assigns loaded copies to their queues. Only copies that have QoS 0, belong to a shared
+/// subscription or are for a broker are loaded in full; the rest stay in the store.
 struct CopyLoader<'a> {
     clock: &'a StoreClock,
     contents: HashMap<u64, SharedBody>,
     bodies: BodyRefCounts,
     shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
     ownerless: HashMap<StoredKey, StoredSession>,
-    /// The usage of [`MAX_PRESUMED_SENT_BYTES`].
-    presumed_sent_bytes: usize,
     /// Placeholder message for copies that only wait for PUBCOMP.
     placeholder: Arc<Message>,
 }
@@ -474,14 +471,12 @@ impl CopyLoader<'_> {
         }
         let share = row.share.as_deref().and_then(|bytes| bytes.try_into().ok());
         let pubrec_received = matches!(row.body, QueueBody::Released);
-        let first_unsent = session.as_ref().map_or(Some(0), |session| session.row.sent);
-        let sent = match first_unsent {
-            Some(first_unsent) => seq < first_unsent,
-            None => self.presumed_sent_bytes < MAX_PRESUMED_SENT_BYTES,
-        };
+        let is_at_broker = session
+            .as_ref()
+            .is_some_and(|session| broker_of(&session.row).is_some());
         let is_qos0 = row.qos == 0;
         let in_memory =
-            table == Table::Group || pubrec_received || sent || share.is_some() || is_qos0;
+            table == Table::Group || pubrec_received || is_at_broker || share.is_some() || is_qos0;
         let message = match row.body {
             QueueBody::Released => Arc::clone(&self.placeholder),
             QueueBody::Own(row) => {
@@ -505,7 +500,7 @@ impl CopyLoader<'_> {
                         has_timeout: shared.has_timeout,
                         retained: None,
                     };
-                    session.copies.push((BacklogEntry::Stored(copy), false));
+                    session.paged_out.push(copy);
                     return Ok(true);
                 }
                 match shared.message.upgrade() {
@@ -541,11 +536,8 @@ impl CopyLoader<'_> {
                 has_timeout: message.has_timeout,
                 retained: None,
             };
-            session.copies.push((BacklogEntry::Stored(copy), false));
+            session.paged_out.push(copy);
             return Ok(true);
-        }
-        if first_unsent.is_none() {
-            self.presumed_sent_bytes += message.cost() + LOADED_COPY_BYTES;
         }
         if let Some(share) = share {
             session.shares.insert(seq, StoredKey(share));
@@ -559,9 +551,7 @@ impl CopyLoader<'_> {
             stored_seq: seq,
             ..MessageCopy::new(message, QoS::from_bits(row.qos).unwrap_or_default())
         };
-        session
-            .copies
-            .push((BacklogEntry::InMemory(copy), pubrec_received));
+        session.copies.push((copy, pubrec_received));
         Ok(true)
     }
 }

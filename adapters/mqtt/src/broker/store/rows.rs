@@ -77,6 +77,13 @@ pub struct SessionRow<'a> {
     /// Whether the subscriptions were lost, and the client has yet to get Session Present = 0.
     #[serde(rename = "s", default, skip_serializing_if = "is_false")]
     pub has_lost_subscriptions: bool,
+    /// When the session began, as a timestamp of the store's clock. Absent for a session at a
+    /// broker, and in stores of format 3.
+    #[serde(rename = "b", default, skip_serializing_if = "Option::is_none")]
+    pub created_at: Option<u64>,
+    /// Whether the session has had more than one connection.
+    #[serde(rename = "r", default, skip_serializing_if = "is_false")]
+    pub was_resumed: bool,
     /// For a session at a broker: hashes of topics on which the broker has accepted messages.
     #[serde(rename = "t", default, skip_serializing_if = "Vec::is_empty")]
     pub accepted_topics: Vec<u64>,

@@ -143,8 +143,5 @@ impl ListenerAccess {
         if self.password_file.is_some() && self.tls.is_empty() && !is_local {
             table.set("allow_plaintext_password", true);
         }
-        if self.logins.contains(&Login::Anonymous) {
-            table.set("anonymous_sessions", true);
-        }
     }
 }

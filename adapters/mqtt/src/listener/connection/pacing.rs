@@ -3,6 +3,9 @@
 //! A pause also delays the publisher's other subscribers, so it has two bounds. A subscriber that
 //! does not catch up within a second, or get memory within five, causes no further pause. And all
 //! pauses of one publisher share a time budget.
+//!
+//! A publisher also pauses until a message that exceeds the memory budget is in the store. No
+//! subscriber can prolong that, so it needs no bound.
 
 use std::task::{Context, Poll};
 
@@ -40,6 +43,8 @@ struct Pause {
     /// The publish whose acknowledgement waits for those copies.
     serial: Option<u64>,
     held_bytes: usize,
+    /// Whether the pause counts against the budget.
+    is_for_subscribers: bool,
 }
 
 impl ConnectionDriver {
@@ -86,13 +91,24 @@ impl Pacing {
                 pause: None,
             })
         });
-        let Waits { behind, held } = waits;
-        let message_bytes = held.first().map_or(0, HeldCopy::message_bytes);
+        let Waits {
+            behind,
+            held,
+            store,
+        } = waits;
+        let is_for_subscribers = !behind.is_empty() || !held.is_empty();
+        let message_bytes = match &store {
+            Some(store) => store.bytes,
+            None => held.first().map_or(0, HeldCopy::message_bytes),
+        };
         let held_bytes = message_bytes + held.len() * HELD_COPY_BYTES;
         let ended = async move {
             let commits = join_all(held.into_iter().map(|copy| copy.deliver(now))).await;
             for subscriber in behind {
                 subscriber.wait(now).await;
+            }
+            if let Some(store) = store {
+                store.wait().await;
             }
             commits
                 .into_iter()
@@ -103,6 +119,7 @@ impl Pacing {
             ended: Box::pin(ended),
             serial,
             held_bytes,
+            is_for_subscribers,
         });
     }
 
@@ -116,7 +133,9 @@ impl Pacing {
         let pause = state.pause.take()?;
         let micros = now.saturating_duration_since(pause.started_at).as_micros();
         let micros = usize::try_from(micros).unwrap_or(usize::MAX);
-        state.budget.charge(micros, now);
+        if pause.is_for_subscribers {
+            state.budget.charge(micros, now);
+        }
         Some((pause.serial?, commit))
     }
 }

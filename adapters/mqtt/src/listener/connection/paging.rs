@@ -1,4 +1,4 @@
-//! Loads messages that a long session queue has paged out to the store.
+//! Moves the messages of a stored session between the store and the connection.
 
 use std::task::{Context, Poll};
 
@@ -16,6 +16,24 @@ pub(super) struct PageLoad {
 }
 
 impl ConnectionDriver {
+    /// Leaves the messages in flight to the store, if the client has stalled or memory is scarce.
+    /// Only a later connection can need them again.
+    pub(super) fn page_out_in_flight(&mut self, cx: &mut Context<'_>) {
+        if self.outgoing.in_flight.is_empty() || !self.session.persister().is_durable() {
+            return;
+        }
+        if !self.progress.stalled && !self.session.budget().is_scarce() {
+            return;
+        }
+        let in_flight = self.outgoing.in_flight.iter_mut();
+        for entry in in_flight.filter(|entry| entry.is_worth_spilling()) {
+            if !entry.pubrec_received && self.waiter.poll(entry.copy.commit, cx).is_pending() {
+                break;
+            }
+            self.session.outbound().spill_in_flight(entry);
+        }
+    }
+
     /// Refills the front of the queue from the store. Returns whether any messages were loaded.
     pub(super) fn load_paged_out(&mut self, cx: &mut Context<'_>) -> bool {
         let mut loaded = false;
@@ -35,9 +53,8 @@ impl ConnectionDriver {
                     .finish_load(last, copies, is_allowed);
             }
             let Some((range, memory)) = self.session.outbound().start_load() else {
-                // Without an acknowledgement to wait for, only a timer notices free memory.
-                self.has_backlog |=
-                    self.outgoing.in_flight.is_empty() && self.session.outbound().needs_load();
+                // Only a timer notices free memory.
+                self.has_backlog |= self.session.outbound().awaited().is_some();
                 return loaded;
             };
             let last = *range.end();

@@ -259,6 +259,7 @@ impl ConnectionDriver {
         let router = &self.server.router;
         let delivered = router.publish(topic.as_bytes(), publication, make_message);
         self.should_yield |= delivered.congested;
+        waits.store = delivered.store_wait;
         if !waits.is_empty() {
             self.pause_for(waits, serial);
         }

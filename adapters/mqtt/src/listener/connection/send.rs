@@ -2,7 +2,8 @@
 //!
 //! A message moves from the session's queue to `outgoing.copies`, and from there into the write
 //! buffer. At QoS 1 and 2 it then stays in `outgoing.in_flight` until the client acknowledges it.
-//! `outgoing.resend` has the messages that an earlier connection left in flight.
+//! `outgoing.resend` has the messages that an earlier connection left in flight, except those
+//! that a stored session has put back into its queue.
 
 use std::task::Context;
 
@@ -121,6 +122,8 @@ impl ConnectionDriver {
         let needs_load = outbound.pull(limits, &mut self.outgoing.copies);
         let has_room = outbound.take_room_for_routes();
         let has_missed = outbound.missed().is_some();
+        // Nothing signals that the store has become full, which ends this wait too.
+        self.has_backlog |= outbound.awaits_store();
         // The calls below take this lock too.
         drop(outbound);
 
@@ -171,6 +174,19 @@ impl ConnectionDriver {
         mut copy: MessageCopy,
         cx: &mut Context<'_>,
     ) -> Result<SendResult<MessageCopy>, CloseReason> {
+        // The sequence number is stored, so a resend after a restart has the same identifier.
+        let packet_id = OutboundWindow::packet_id(copy.seq);
+        if copy.is_resend {
+            let entry = InFlightCopy {
+                copy,
+                packet_id,
+                pubrec_received: false,
+            };
+            return Ok(match self.resend(entry)? {
+                SendResult::Done => SendResult::Done,
+                SendResult::Blocked(entry) => SendResult::Blocked(entry.copy),
+            });
+        }
         // The client remembers the identifier of a QoS 2 message. If it were sent before the
         // commit, a restart could reuse the identifier for another message, which the client would
         // discard as a duplicate.
@@ -195,8 +211,6 @@ impl ConnectionDriver {
             self.discard(copy);
             return Ok(SendResult::Done);
         }
-        // The sequence number is stored, so a resend after a restart has the same identifier.
-        let packet_id = OutboundWindow::packet_id(copy.seq);
         match self.write_copy(&copy, packet_id, false)? {
             WriteResult::Written => {
                 if copy.qos != QoS::AtMostOnce {

@@ -23,7 +23,7 @@ pub(super) struct SubscriberProgress {
     pub(super) unacknowledged_since: Option<Instant>,
     /// When a large packet last waited or arrived. Acknowledgements cannot pass it.
     pub(super) uploading_at: Option<Instant>,
-    stalled: bool,
+    pub(super) stalled: bool,
     pub(super) has_recovered: bool,
 }
 

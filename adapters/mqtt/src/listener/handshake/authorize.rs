@@ -119,6 +119,10 @@ impl Handshake<'_> {
         let settings = server.session_settings(&login.identity);
         let is_stored = expiry_secs > 0 && settings.durable;
         let account = settings.budget.account();
+        if is_new && expiry_secs > 0 && account.login().is_anonymous() {
+            let _batch = server.sessions.journal().atomic_batch();
+            server.replace_never_resumed(account);
+        }
         let (cost, priority) = Cost::of_connect(will, old_will);
         if !self.make_room(account, cost, priority, is_stored) {
             return Err(Some(ConnectRejection::LIMIT));
@@ -194,8 +198,8 @@ impl Handshake<'_> {
     }
 
     /// Frees a session for a client with permissions. The sessions of removed and banned logins are
-    /// evicted first, then clients without any permission, then anonymous ones. Returns whether there
-    /// was such a session.
+    /// evicted first, then clients without any permission, then absent clients that may give way, and
+    /// for a login connected anonymous ones. Returns whether there was such a session.
     fn evict_for(&self, identity: &Identity) -> bool {
         let server = self.server;
         let is_listener_full = server.is_full();
@@ -205,11 +209,35 @@ impl Handshake<'_> {
                 || login.is_some_and(|login| login.session_ref.listener == server.name)
         };
         let batch = server.sessions.journal().atomic_batch();
-        if server.evict_revoked(frees_a_slot) || server.admission.evict_one() {
+        if server.evict_revoked(frees_a_slot)
+            || server.admission.evict_one()
+            || server.evict_absent(Resource::Sessions, frees_a_slot)
+        {
             return true;
         }
         drop(batch);
         !identity.principal().is_anonymous() && server.sessions.evict_anonymous(frees_a_slot)
+    }
+
+    /// Frees a session of the login that has used its share of them, if one of its clients has been
+    /// absent for long. Returns whether there was one.
+    fn evict_own(&self, request: &SessionRequest) -> bool {
+        let server = self.server;
+        let principal = request.info.identity.principal();
+        let is_own = |session: &Session, must_be_here: bool| {
+            session.login().is_some_and(|login| {
+                login.identity.principal() == principal
+                    && (!must_be_here || login.session_ref.listener == server.name)
+            })
+        };
+        let _batch = server.sessions.journal().atomic_batch();
+        // One at this listener helps with the share of the listener as well as that of the total.
+        server.evict_absent(Resource::Sessions, |session| is_own(session, true))
+            || (server
+                .shared
+                .slots
+                .is_used_up_by(principal, request.settings.principal_limits)
+                && server.evict_absent(Resource::Sessions, |session| is_own(session, false)))
     }
 
     async fn authenticate(
@@ -259,6 +287,11 @@ impl Handshake<'_> {
         if matches!(acquired, Err(AcquireError::OtherPrincipal))
             && !request.key.principal.is_anonymous()
             && sessions.end_offline_if(&request.table_key, is_abandoned)
+        {
+            acquired = sessions.acquire(request).await;
+        }
+        if matches!(acquired, Err(AcquireError::Limit(LimitReached::Principal)))
+            && self.evict_own(request)
         {
             acquired = sessions.acquire(request).await;
         }

@@ -353,7 +353,6 @@ async fn stored_queues_of_one_login_are_read_within_its_share() {
         clients.push(log_in(&server, "ann", &id.to_string()).await);
     }
     assert_bob_is_served(&server).await;
-    assert_refused(&server, "ann", Resource::Buffers);
     let held = held_by_ann(&server, Resource::Buffers);
     assert!(held < 1_400_000, "{held}");
     let drain = async |mut client: Client| {
@@ -407,7 +406,7 @@ async fn topic_aliases_count_against_their_login() {
 }
 
 #[tokio::test]
-async fn start_after_a_crash_loads_only_a_part_of_what_may_have_been_in_flight() {
+async fn start_after_a_crash_loads_nothing_of_what_may_have_been_in_flight() {
     let disk = Disk::new();
     let mut server = TestServer::with_disk(config("#"), &disk).await;
     let mut office = log_in(&server, "bob", "office").await;
@@ -423,7 +422,7 @@ async fn start_after_a_crash_loads_only_a_part_of_what_may_have_been_in_flight()
     server.kill().await;
 
     let server = TestServer::with_disk(config("#"), &disk).await;
-    assert_eq!(held_by_ann(&server, Resource::Buffers) / 1_000_000, 17);
+    assert_eq!(held_by_ann(&server, Resource::Buffers), 0);
     for (number, (_, packet_id)) in (0_u8..).zip(clients) {
         let mut client = log_in(&server, "ann", &number.to_string()).await;
         let message = client.next_message().await;

@@ -70,7 +70,7 @@ async fn burst_beyond_the_queue_limits_reaches_a_subscriber_that_reads() {
 #[tokio::test]
 async fn stalled_subscribers_pause_a_publisher_once_and_then_lose_messages() {
     let mut config = config();
-    config.listeners[0].options.mqtt.queue_bytes = Size::new(64 << 10);
+    config.listeners[0].options.mqtt.queue_bytes = Some(Size::new(64 << 10));
     let server = TestServer::with_config(config).await;
     let mut clients = Vec::new();
     for number in 0..20 {

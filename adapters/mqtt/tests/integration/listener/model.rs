@@ -2,13 +2,14 @@
 //!
 //! Publishers and subscribers disconnect at random points of an exchange and reconnect. The model
 //! checks that no acknowledged message is lost, QoS 2 arrives once, order is preserved, identifiers
-//! are unique and the window is respected. `WEIDA_SEEDS` sets the number of seeds.
+//! are unique and the window is respected. One variant has so little memory that most messages are
+//! only in the store. `WEIDA_SEEDS` sets the number of seeds.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_engine::config::Count;
+use weida_engine::config::{Count, Size};
 use weida_mqtt::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions,
     SubscribeProperties, TopicFilter, Unsubscribe, UserProperties,
@@ -122,7 +123,7 @@ impl Subscriber {
         assert!(self.in_flight.insert(id), "{id:?} is in use");
         assert!(self.in_flight.len() <= WINDOW);
         self.unacked.push_back(publish.clone());
-        let payload = String::from_utf8(publish.payload.to_vec()).unwrap();
+        let payload = String::from_utf8(publish.payload.trim_ascii_end().to_vec()).unwrap();
         let is_duplicate = publish.qos == QoS::ExactlyOnce && !self.unreleased.insert(id);
         if is_duplicate {
             assert!(publish.dup);
@@ -206,13 +207,17 @@ struct Model {
     subscribers: Vec<Subscriber>,
     publisher: Client,
     rng: Rng,
+    /// The least size of a payload.
+    payload_bytes: usize,
 }
 
 impl Model {
-    async fn new(seed: u64, disk: Option<Disk>) -> Self {
+    async fn new(seed: u64, disk: Option<Disk>, payload_bytes: usize) -> Self {
         let mut config = config();
         config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
-        config.listeners[0].options.anonymous_sessions = true;
+        if payload_bytes > 0 {
+            config.limits.max_held_bytes = Size::new(3 * payload_bytes as u64);
+        }
         config.limits.takeovers_per_minute = Count::new(1_000_000);
         let server = match &disk {
             Some(disk) => TestServer::with_disk(config.clone(), disk).await,
@@ -229,6 +234,7 @@ impl Model {
             config,
             subscribers,
             rng: Rng(seed),
+            payload_bytes,
         }
     }
 
@@ -286,7 +292,13 @@ impl Model {
                     for subscriber in &mut self.subscribers {
                         subscriber.record_expected(topic, &payload, qos);
                     }
-                    let publish = message(topic, payload.as_bytes(), qos);
+                    // A message at QoS 0 is not stored, so its publisher would wait for memory.
+                    let size = if qos == QoS::AtMostOnce {
+                        0
+                    } else {
+                        self.payload_bytes
+                    };
+                    let publish = message(topic, format!("{payload:size$}").as_bytes(), qos);
                     self.publish(publish).await;
                 }
                 4..7 if subscriber.has_deliverable() => drop(subscriber.read().await),
@@ -357,13 +369,23 @@ fn seeds() -> u64 {
 #[tokio::test]
 async fn random_disconnects_lose_no_acknowledged_message() {
     for seed in 0..seeds() {
-        Model::new(seed, None).await.run().await;
+        Model::new(seed, None, 0).await.run().await;
     }
 }
 
 #[tokio::test]
 async fn random_crashes_lose_no_acknowledged_message() {
     for seed in 100..100 + seeds() {
-        Model::new(seed, Some(Disk::new())).await.run().await;
+        Model::new(seed, Some(Disk::new()), 0).await.run().await;
+    }
+}
+
+#[tokio::test]
+async fn random_crashes_in_little_memory_lose_no_acknowledged_message() {
+    for seed in 200..200 + seeds() {
+        Model::new(seed, Some(Disk::new()), 22_000)
+            .await
+            .run()
+            .await;
     }
 }

@@ -64,6 +64,8 @@ fn session_row_encoding_is_stable() {
         left_at: Some(1_767_225_600_000),
         sent: Some(258),
         has_lost_subscriptions: false,
+        created_at: None,
+        was_resumed: false,
         accepted_topics: Vec::new(),
     };
     assert_encoding(

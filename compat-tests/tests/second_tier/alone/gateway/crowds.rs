@@ -9,9 +9,13 @@
 //!   subscriber may fall behind, and the route of the pictures can make their senders wait.
 //! - The memory returns afterwards.
 //!
+//! At the end, devices with stored sessions drop off in a download at QoS 1 or 2. Their files cost no
+//! memory, not even at a restart, and arrive when the devices return.
+//!
 //! `WEIDA_SEED` repeats one seed, and `WEIDA_SEEDS` sets their number.
 
 mod device;
+mod downloads;
 mod plan;
 mod readers;
 
@@ -57,7 +61,7 @@ async fn fleet_that_acts_at_once_is_served_within_the_memory_limit() {
 async fn run(plan: &Plan) {
     allow_open_files(plan.devices as u64 + 1024);
     let mut readers = Readers::start().await;
-    let (gateway, entrance) = deploy(plan, &readers).await;
+    let (mut gateway, entrance) = deploy(plan, &readers).await;
     readers.subscribe(plan.reader, &gateway, &entrance).await;
     let mut crowd = Crowd {
         office: entrance.connect("office").await,
@@ -69,22 +73,49 @@ async fn run(plan: &Plan) {
     let pid = gateway.process.pid();
     let before = anonymous_bytes(pid);
     for (index, &moment) in plan.moments.iter().enumerate() {
-        let mut peak = 0;
-        tokio::select! {
-            ended = timeout(3 * TIMEOUT, crowd.play(index, moment)) => {
-                ended.unwrap_or_else(|_| panic!("{moment:?} has stalled"));
-            }
-            () = watch_memory(pid, gateway.mqtt_port, &mut peak) => {}
-        }
-        println!("{moment:?}: {} MiB at most", peak / MIB);
-        assert!(peak <= plan.memory_mib * MIB, "{} MiB", peak / MIB);
+        let name = format!("{moment:?}");
+        within_limit(plan, &gateway, &name, crowd.play(index, moment)).await;
     }
+    let downloads = downloads::interrupt(&crowd.entrance, &mut crowd.office, plan.downloads);
+    within_limit(plan, &gateway, "Downloads", downloads).await;
     join_all(crowd.fleet.iter_mut().map(Device::ping)).await;
     let allowed = before + before / 2 + 16 * MIB;
     let has_returned = eventually(|| anonymous_bytes(pid) <= allowed, TIMEOUT).await;
     let after = anonymous_bytes(pid);
     println!("{} MiB before, {} MiB after", before / MIB, after / MIB);
     assert!(has_returned, "the gateway keeps the memory");
+
+    let Crowd {
+        entrance,
+        readers,
+        fleet,
+        office,
+    } = crowd;
+    drop((readers, fleet, office));
+    gateway.restart().await;
+    let restarted = anonymous_bytes(gateway.process.pid());
+    assert!(
+        restarted <= allowed,
+        "{} MiB after a restart",
+        restarted / MIB
+    );
+    let entrance = entrance.moved_to(gateway.mqtt_address());
+    let returns = downloads::finish(&entrance, plan.downloads);
+    within_limit(plan, &gateway, "Returns", returns).await;
+}
+
+/// Runs one `step`, and asserts that the gateway stays within its memory meanwhile.
+#[expect(clippy::print_stdout, reason = "the figures explain a failure")]
+async fn within_limit(plan: &Plan, gateway: &Gateway, name: &str, step: impl Future<Output = ()>) {
+    let mut peak = 0;
+    tokio::select! {
+        ended = timeout(3 * TIMEOUT, Box::pin(step)) => {
+            ended.unwrap_or_else(|_| panic!("{name} has stalled"));
+        }
+        () = watch_memory(gateway.process.pid(), gateway.mqtt_port, &mut peak) => {}
+    }
+    println!("{name}: {} MiB at most", peak / MIB);
+    assert!(peak <= plan.memory_mib * MIB, "{} MiB", peak / MIB);
 }
 
 /// Starts a gateway with the thresholds that it derives from the limit of a container.

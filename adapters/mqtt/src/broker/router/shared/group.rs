@@ -526,7 +526,7 @@ impl ShareState {
     /// Returns whether the publisher of `copy` should wait if there is no memory for it: a member
     /// reads, and the backlog is far from its limit.
     fn is_worth_a_wait(&self, copy: &MessageCopy, origin: Option<u64>) -> bool {
-        // As for a session, a QoS 2 copy must be stored together with its packet identifier.
+        // A QoS 2 copy must be stored together with its packet identifier.
         let must_store_now = copy.qos == QoS::ExactlyOnce && has_durable_member(self);
         if self.has_waited_out || must_store_now || !self.queue.is_short(copy.message.cost()) {
             return false;
@@ -535,7 +535,7 @@ impl ShareState {
             // A paused client could not acknowledge its own copies.
             Some(member.session.number()) != origin
                 && member.is_eligible(copy)
-                && member.session.outbound().is_worth_a_wait(copy)
+                && member.session.outbound().is_draining()
         })
     }
 

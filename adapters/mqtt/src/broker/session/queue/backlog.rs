@@ -1,9 +1,11 @@
-//! The unsent QoS 1 and 2 copies of a session. A long durable queue keeps only its ends in memory.
+//! The QoS 1 and 2 copies that a session has yet to send. A long durable queue keeps only its ends
+//! in memory.
 //!
 //! ```text
 //! client <- | front: in memory | stored: metadata only | back: in memory | <- publishers
 //! ```
 
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -36,7 +38,7 @@ pub(crate) struct StoredCopy {
 
 impl StoredCopy {
     /// Returns `None` if the message has not been written yet.
-    fn from_copy(copy: &MessageCopy) -> Option<Self> {
+    pub(super) fn from_copy(copy: &MessageCopy) -> Option<Self> {
         Some(Self {
             seq: copy.seq,
             cost: copy.message.cost(),
@@ -51,7 +53,7 @@ impl StoredCopy {
 
 /// A queued copy, in memory or spilled to the store.
 #[derive(Debug)]
-pub(crate) enum BacklogEntry {
+pub(super) enum BacklogEntry {
     InMemory(MessageCopy),
     Stored(StoredCopy),
 }
@@ -90,7 +92,7 @@ impl BacklogEntry {
         }
     }
 
-    pub(crate) fn seq(&self) -> u64 {
+    pub(super) fn seq(&self) -> u64 {
         match self {
             Self::InMemory(copy) => copy.seq,
             Self::Stored(copy) => copy.seq,
@@ -155,6 +157,40 @@ impl Backlog {
         self.front.push_front(copy);
     }
 
+    /// Prepends a copy that is only in the store. Returns the copies that were spilled to keep the
+    /// order, and whose memory must be released.
+    pub(super) fn push_front_stored(&mut self, copy: StoredCopy) -> Vec<MessageCopy> {
+        self.move_front_to_back();
+        // What is left in `front` is older than a stored copy, so it is committed too.
+        let spilled = Vec::from_iter(std::iter::from_fn(|| self.spill_front(|_| true)));
+        self.stored.push_front(copy);
+        spilled
+    }
+
+    /// Moves `front` to `back` if nothing is between them, so that its oldest copies spill first.
+    pub(super) fn move_front_to_back(&mut self) {
+        if self.stored.is_empty() && !self.front.is_empty() {
+            self.front.extend(self.back.take());
+            std::mem::swap(&mut self.front, &mut self.back);
+        }
+    }
+
+    /// Fills an empty backlog with the copies that were found in the store.
+    pub(super) fn restore(&mut self, mut stored: Vec<StoredCopy>) {
+        if !stored.is_empty() {
+            stored.shrink_to_fit();
+            *self.stored = VecDeque::from(stored);
+        }
+    }
+
+    /// Returns the next copy if it is in memory.
+    pub(super) fn peek_in_memory(&self) -> Option<&MessageCopy> {
+        if self.front.is_empty() && self.stored.is_empty() {
+            return self.back.front();
+        }
+        self.front.front()
+    }
+
     /// Removes the next copy if it is in memory.
     pub(super) fn pop_in_memory(&mut self) -> Option<MessageCopy> {
         if self.front.is_empty() && self.stored.is_empty() {
@@ -163,10 +199,16 @@ impl Backlog {
         self.front.pop_front()
     }
 
-    /// Removes the next entry.
-    pub(super) fn pop(&mut self) -> Option<BacklogEntry> {
-        let in_memory = self.pop_in_memory().map(BacklogEntry::InMemory);
-        in_memory.or_else(|| self.stored.pop_front().map(BacklogEntry::Stored))
+    /// Removes the first entry whose sequence number is at least `seq`.
+    pub(super) fn remove_first_from(&mut self, seq: u64) -> Option<BacklogEntry> {
+        if let Some(index) = self.front.iter().position(|copy| copy.seq >= seq) {
+            return self.front.remove(index).map(BacklogEntry::InMemory);
+        }
+        if let Some(index) = self.stored.iter().position(|copy| copy.seq >= seq) {
+            return self.stored.remove(index).map(BacklogEntry::Stored);
+        }
+        let index = self.back.iter().position(|copy| copy.seq >= seq)?;
+        self.back.remove(index).map(BacklogEntry::InMemory)
     }
 
     /// Returns the sequence number of the next copy.
@@ -228,10 +270,9 @@ impl Backlog {
         self.front.pop_back()
     }
 
-    /// Returns the next copy if it is in the store, and if no other of the queue's `unacked` copies is
-    /// on its way to the client.
-    pub(super) fn awaited(&self, unacked: usize) -> Option<&StoredCopy> {
-        if unacked > self.stored.len() + self.back.len() {
+    /// Returns the next copy if it is only in the store.
+    pub(super) fn peek_stored(&self) -> Option<&StoredCopy> {
+        if !self.front.is_empty() {
             return None;
         }
         self.stored.front()

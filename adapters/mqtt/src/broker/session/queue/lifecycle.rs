@@ -7,55 +7,52 @@ use std::sync::Arc;
 use weida_engine::metrics::LossCause;
 
 use super::lazy_deque::LazyDeque;
-use super::{BacklogEntry, BlockedCopy, ClientState, InFlightCopy, MessageCopy, OutboundQueue};
+use super::{
+    BacklogEntry, BlockedCopy, ClientState, InFlightCopy, MessageCopy, OutboundQueue, StoredCopy,
+};
 use crate::broker::session::Reservation;
 use crate::broker::session::copy::SharedQueue;
 use crate::codec::QoS;
 use crate::state::OutboundWindow;
 
-fn is_qos0(entry: &BacklogEntry) -> bool {
-    matches!(entry, BacklogEntry::InMemory(copy) if copy.qos == QoS::AtMostOnce)
-}
-
 impl OutboundQueue {
-    /// Restores the queue of an offline client. Each entry has a flag for whether PUBREC was
-    /// received.
+    /// Restores the queue of an offline client from the copies that stay in the store, and those
+    /// that are `loaded`. Each of the latter has a flag for whether PUBREC was received.
     ///
     /// Copies below sequence number `sent` were in flight. After a crash that number is unknown,
     /// and the first `window` copies are assumed to have been.
     pub(crate) fn restore(
         &mut self,
-        mut copies: Vec<(BacklogEntry, bool)>,
+        stored: Vec<StoredCopy>,
+        mut loaded: Vec<(MessageCopy, bool)>,
         sent: Option<u64>,
         window: usize,
     ) {
         self.client = ClientState::Offline;
         self.metrics.sessions_offline.add(1);
-        for (entry, _) in copies.extract_if(.., |(entry, _)| is_qos0(entry)) {
-            if let BacklogEntry::InMemory(mut copy) = entry {
-                // With a row, a crash could make the copy arrive twice.
-                self.persister.unstore_copy(&mut copy);
-                self.push(copy, None);
+        for (mut copy, _) in loaded.extract_if(.., |(copy, _)| copy.qos == QoS::AtMostOnce) {
+            // With a row, a crash could make the copy arrive twice.
+            self.persister.unstore_copy(&mut copy);
+            self.push(copy, None);
+        }
+        let mut seqs = Vec::from_iter(stored.iter().map(|copy| copy.seq));
+        seqs.extend(loaded.iter().map(|(copy, _)| copy.seq));
+        seqs.sort_unstable();
+        let end = seqs.last().map_or(0, |last| last + 1);
+        let presumed = seqs.get(window).copied().unwrap_or(end);
+        self.sent_below = sent.unwrap_or(presumed);
+        self.next_seq = end.max(self.sent_below);
+        for copy in &stored {
+            self.add_usage(copy.cost);
+            if copy.seq >= self.sent_below {
+                self.track_expiry(copy.expires_at, copy.provisional_expiry.clone());
             }
         }
-        let sent = sent.unwrap_or_else(|| match copies.get(window) {
-            Some((first_unsent, _)) => first_unsent.seq(),
-            None => copies.last().map_or(0, |(last, _)| last.seq() + 1),
-        });
-        self.next_seq = sent;
-        for (entry, pubrec_received) in copies {
-            self.next_seq = self.next_seq.max(entry.seq() + 1);
-            let mut copy = match entry {
-                BacklogEntry::InMemory(copy) => copy,
-                BacklogEntry::Stored(copy) => {
-                    self.add_usage(copy.cost);
-                    self.push_backlog(BacklogEntry::Stored(copy));
-                    continue;
-                }
-            };
+        self.unsent.restore(stored);
+        for (mut copy, pubrec_received) in loaded {
             copy.payload_reservation = self.reservation.force_reserve(&copy.message);
             self.add_usage(copy.message.cost());
-            if pubrec_received || copy.seq < sent {
+            if pubrec_received || copy.seq < self.sent_below {
                 self.unfinished.push_back(InFlightCopy {
                     packet_id: OutboundWindow::packet_id(copy.seq),
                     copy,
@@ -85,14 +82,14 @@ impl OutboundQueue {
     /// Starts a read from the store if one is needed and has room. Returns the sequence numbers to
     /// load, and the memory to hold until they have arrived.
     pub(crate) fn start_load(&mut self) -> Option<(RangeInclusive<u64>, Reservation)> {
-        if self.is_loading || self.client != ClientState::Online {
+        if self.client != ClientState::Online || !self.needs_load() {
             return None;
         }
         let (range, bytes) = self.unsent.range_to_load()?;
         let load = match self.reservation.try_reserve_read(bytes, false) {
             Some(memory) => (range, memory),
             None => {
-                let next = self.unsent.awaited(self.unacked)?.clone();
+                let next = self.awaited()?.clone();
                 // Newer copies cannot be sent first, so they must not keep the room for this one.
                 while self.spill_one() {}
                 let memory = self.reservation.try_reserve_read(next.cost, true)?;
@@ -103,9 +100,21 @@ impl OutboundQueue {
         Some(load)
     }
 
+    /// Returns the next copy if the client has room for it, and it has to be read from the store.
+    pub(crate) fn awaited(&self) -> Option<&StoredCopy> {
+        if self.is_window_full {
+            return None;
+        }
+        self.unsent.peek_stored()
+    }
+
     /// Returns whether copies should be read from the store.
-    pub(crate) fn needs_load(&self) -> bool {
-        !self.is_loading && self.unsent.range_to_load().is_some()
+    pub(super) fn needs_load(&self) -> bool {
+        if self.is_loading || self.unsent.range_to_load().is_none() {
+            return false;
+        }
+        // Reading ahead of a full window only saves time.
+        !self.is_window_full || !(self.stalled || self.reservation.budget().is_scarce())
     }
 
     /// Finishes a read from the store up to `last`. Drops copies that were missing or are no longer
@@ -150,7 +159,7 @@ impl OutboundQueue {
         }
         let shared = self.take_shared();
         self.spill();
-        self.spill_if_offline();
+        self.spill_unread();
         self.update_gauges();
         shared
     }
@@ -172,7 +181,6 @@ impl OutboundQueue {
         self.resume_publishers();
         self.is_loading = false;
         self.metrics.sessions_offline.add(1);
-        self.unfinished.extend(unfinished);
         for mut copy in unsent.into_iter().rev() {
             match copy.qos {
                 QoS::AtMostOnce if self.limits.qos0_offline => {
@@ -196,9 +204,27 @@ impl OutboundQueue {
         }
         while self.qos0_bytes > self.limits.write_buffer_bytes && self.drop_oldest_qos0() {}
         let shared = self.take_shared();
-        self.spill_if_offline();
+        self.take_back(unfinished);
+        self.spill_unread();
         self.update_gauges();
         shared
+    }
+
+    /// Keeps the copies that were in flight for the next connection.
+    fn take_back(&mut self, in_flight: VecDeque<InFlightCopy>) {
+        if !self.persister.is_durable() {
+            self.unfinished.extend(in_flight);
+            return;
+        }
+        for mut entry in in_flight.into_iter().rev() {
+            self.sent_below = self.sent_below.max(entry.copy.seq + 1);
+            if entry.pubrec_received || entry.copy.share.is_some() {
+                self.spill_in_flight(&mut entry);
+                self.unfinished.push_front(entry);
+            } else {
+                self.requeue_sent(entry.copy);
+            }
+        }
     }
 
     /// Removes the unsent copies from shared subscriptions. Their rows remain until the group
@@ -233,14 +259,16 @@ impl OutboundQueue {
     pub(crate) fn first_unsent_seq(&self) -> u64 {
         let blocked = self.blocked.front().map(|(copy, _)| copy.seq);
         let next = self.unsent.next_seq().or(blocked);
-        next.unwrap_or(self.next_seq)
+        next.unwrap_or(self.next_seq).max(self.sent_below)
     }
 
-    /// Marks the client as online and returns the in-flight copies to resend, in order.
+    /// Marks the client as online and returns the in-flight copies that are not back in the queue, in
+    /// order.
     pub(crate) fn on_connect(&mut self) -> VecDeque<InFlightCopy> {
         self.was_woken = false;
         self.was_woken_urgently = false;
         self.stalled = false;
+        self.is_window_full = false;
         if self.client == ClientState::Offline {
             self.client = ClientState::Online;
             self.metrics.sessions_offline.sub(1);
@@ -253,7 +281,7 @@ impl OutboundQueue {
         self.is_closing || self.client == ClientState::Ended
     }
 
-    /// Empties and closes the queue when the session ends. Its unsent copies are lost for `cause`.
+    /// Empties and closes the queue when the session ends. Its queued copies are lost for `cause`.
     ///
     /// Returns the copies to reassign within their shared subscriptions. These exclude QoS 2
     /// messages that were already sent. [MQTT-4.8.2-5]

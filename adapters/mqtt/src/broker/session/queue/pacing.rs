@@ -10,7 +10,8 @@
 //! Publishers pause only while the subscriber is behind. The queue of a lagging subscriber fills up
 //! and overflows.
 //!
-//! Publishers also wait, in a [`Line`], while a subscriber's queue is short but memory is scarce.
+//! Publishers also wait, in a [`Line`], while a queue that is not stored is short but memory is
+//! scarce.
 
 use std::sync::{Arc, Weak};
 
@@ -46,20 +47,18 @@ impl Line {
 }
 
 impl OutboundQueue {
-    /// Returns whether the publisher of `copy` should wait if there is no memory for it: the client
-    /// reads, and its backlog is below three quarters of its limit.
-    pub(crate) fn is_worth_a_wait(&self, copy: &MessageCopy) -> bool {
-        let is_short = !is_above(self.qos0_bytes + self.unacked_bytes, self.limits.bytes, 6);
-        self.is_responsive() && is_short && self.may_hold(copy)
+    /// Returns whether the publisher of `copy` should wait if there is no memory for it.
+    pub(super) fn is_worth_a_wait(&self, copy: &MessageCopy) -> bool {
+        // A stored copy waits in the store. It must also be written together with the packet
+        // identifier of a QoS 2 publisher, whose resend after a crash would count as a duplicate.
+        let is_stored = copy.qos != QoS::AtMostOnce && self.persister.is_durable();
+        self.is_draining() && !is_stored
     }
 
-    /// Returns whether `copy` may stay with its publisher for a while.
-    pub(super) fn may_hold(&self, copy: &MessageCopy) -> bool {
-        // The publisher's packet identifier is stored at once. After a crash, its resend would count
-        // as a duplicate, although the copy was not stored yet.
-        let must_store_now =
-            copy.message.publish().qos == QoS::ExactlyOnce && self.persister.is_durable();
-        !self.has_waited_out && !must_store_now
+    /// Returns whether the client reads, and its backlog is below three quarters of its limit.
+    pub(crate) fn is_draining(&self) -> bool {
+        let is_short = !is_above(self.qos0_bytes + self.unacked_bytes, self.limits.bytes, 6);
+        self.is_responsive() && is_short && !self.has_waited_out
     }
 
     /// Returns whether `copy` has to wait behind those of other publishers.

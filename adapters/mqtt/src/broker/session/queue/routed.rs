@@ -40,24 +40,29 @@ impl OutboundQueue {
         // The route does not retry a message that is queued for one of the session's subscriptions,
         // so the copies for the others must fit too.
         let follows_copy = tracker.last_queued.get() == Some(recipient);
-        let payload_reservation = loop {
+        let is_reserved = loop {
             // A copy that delays its route may exceed the queue limits, because the route's
             // in-flight limit bounds the number of such copies.
             let may_exceed_limits = delays && !self.is_overfull;
-            let admitted = if qos0 {
-                may_exceed_limits || !congested || self.fits_qos0(cost)
-            } else {
-                self.blocked.is_empty() && (follows_copy || may_exceed_limits || self.fits(cost))
-            };
-            let reserved = if !admitted {
-                None
-            } else if qos0 {
-                self.try_reserve(&copy)
-            } else {
-                self.reserve_or_spill(&copy)
-            };
-            if reserved.is_some() || qos0 || !self.drop_expired(copy.message.received_at()) {
-                break reserved;
+            if qos0 {
+                let is_admitted = may_exceed_limits || !congested || self.fits_qos0(cost);
+                if is_admitted && let Some(reserved) = self.try_reserve(&copy) {
+                    copy.payload_reservation = reserved;
+                    break true;
+                }
+                break false;
+            }
+            if self.blocked.is_empty() {
+                let fits = follows_copy || self.fits(cost);
+                if (fits || may_exceed_limits) && self.reserve_or_spill(&mut copy) {
+                    break true;
+                }
+                if fits && self.overdraw(&mut copy, tracker.confirm) {
+                    break true;
+                }
+            }
+            if !self.drop_expired(copy.message.received_at()) {
+                break false;
             }
         };
         let evicts = match self.limits.full {
@@ -65,7 +70,7 @@ impl OutboundQueue {
             QueueFull::DropNewest | QueueFull::Block => false,
             QueueFull::DropOldest | QueueFull::DropOldestQos0First | QueueFull::EndSession => true,
         };
-        if payload_reservation.is_none() && !evicts {
+        if !is_reserved && !evicts {
             self.record_full();
             tracker.record(QueueOutcome::Full);
             self.is_route_waiting = true;
@@ -75,22 +80,23 @@ impl OutboundQueue {
         }
         if placement == QueueOutcome::Confirming {
             copy.ticket = Some(tracker.confirmation(recipient, delays));
-        } else if delays {
+        } else if delays && !copy.lacks_memory {
             copy.ticket = Some(tracker.delay());
         }
         if self.stalled {
             copy.mark_overdue();
         }
-        let Some(payload_reservation) = payload_reservation else {
+        if !is_reserved {
             let pushed = self.push(copy, None);
             tracker.record(match pushed.enqueued {
-                EnqueueResult::Queued | EnqueueResult::Congested => placement,
+                EnqueueResult::Queued | EnqueueResult::Congested | EnqueueResult::AwaitsStore => {
+                    placement
+                }
                 EnqueueResult::Dropped | EnqueueResult::EndSession => QueueOutcome::Dropped,
             });
             return pushed;
-        };
+        }
         tracker.record(placement);
-        copy.payload_reservation = payload_reservation;
         let commit = if qos0 {
             self.qos0_bytes += cost;
             self.qos0.push_back(copy);
@@ -124,6 +130,7 @@ impl OutboundQueue {
         let queued = self.unsent.in_memory_mut().chain(&mut *self.qos0);
         let sent = self.unfinished.iter_mut().map(|entry| &mut entry.copy);
         queued.chain(sent).for_each(MessageCopy::mark_overdue);
+        self.spill_unread();
     }
 
     /// Records that a stalled client makes progress again.

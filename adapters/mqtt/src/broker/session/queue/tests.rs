@@ -5,7 +5,7 @@ use weida_engine::store::StoreSpace;
 
 use super::*;
 use crate::broker::router::test_message;
-use crate::broker::session::message::Message;
+use crate::broker::session::message::{ContentLocation, Message};
 use crate::broker::session::{FREE_BYTES, Journal, MemoryBudget};
 
 fn outbound(limits: QueueLimits) -> (OutboundQueue, Arc<ListenerMetrics>) {
@@ -425,8 +425,7 @@ fn durable_queue(limits: QueueLimits) -> (OutboundQueue, Arc<ListenerMetrics>) {
 /// Returns a stored copy whose topic is its sequence number.
 fn stored_copy(seq: u64) -> MessageCopy {
     let copy = copy(QoS::AtLeastOnce, &seq.to_string());
-    copy.message
-        .store_as(|| crate::broker::session::message::ContentLocation::Inline);
+    copy.message.store_as(|| ContentLocation::Inline);
     MessageCopy {
         seq,
         queue_id: Some(QUEUE_ID),
@@ -565,9 +564,67 @@ fn full_account_drops_only_as_much_as_the_new_message_needs() {
 }
 
 #[test]
-fn stored_queue_is_limited_in_bytes() {
-    let [mut queue] = absent_queues(256 << 20, 1 << 30);
-    assert_eq!(fill(&mut queue), (8 << 20) / stored_copy(0).message.cost());
+fn stored_queue_has_only_a_configured_size_limit() {
+    let [mut queue] = absent_queues(256 << 20, 100 << 20);
+    let large = || {
+        let copy = copy(QoS::AtLeastOnce, &"t".repeat(60_000));
+        copy.message.store_as(|| ContentLocation::Inline);
+        copy
+    };
+    queue.limits.is_size_limited = true;
+    while queue.push(large(), None).enqueued != EnqueueResult::Dropped {}
+    assert_eq!(queue.unacked, (8 << 20) / large().message.cost());
+    assert_eq!(queue.take_shortage(), None);
+
+    queue.limits.is_size_limited = false;
+    while queue.push(large(), None).enqueued != EnqueueResult::Dropped {}
+    assert_eq!(queue.unacked_bytes >> 20, 70, "its share of the store");
+    assert_eq!(queue.take_shortage(), Some(Shortage::Store));
+}
+
+#[test]
+fn copies_that_were_sent_return_to_the_store_and_are_not_evicted() {
+    let (mut outbound, _) = durable_queue(QueueLimits {
+        messages: 5,
+        is_count_limited: true,
+        full: QueueFull::DropOldest,
+        ..QueueLimits::default()
+    });
+    let large = |seq| {
+        let copy = copy(QoS::AtLeastOnce, &"t".repeat(5000));
+        copy.message.store_as(|| ContentLocation::Inline);
+        MessageCopy { seq, ..copy }
+    };
+    let pull = |outbound: &mut OutboundQueue, window| {
+        let mut pulled = VecDeque::new();
+        let bytes = usize::MAX;
+        outbound.pull(PullLimits { bytes, window }, &mut pulled);
+        pulled
+    };
+    for seq in 0..5 {
+        outbound.push(large(seq), None);
+    }
+    let sent = pull(&mut outbound, 3).into_iter().map(|copy| InFlightCopy {
+        packet_id: crate::state::OutboundWindow::packet_id(copy.seq),
+        copy,
+        pubrec_received: false,
+    });
+    let mut sent = VecDeque::from_iter(sent);
+    outbound.spill_in_flight(&mut sent[1]);
+    assert!(outbound.on_disconnect(sent, VecDeque::new()).is_empty());
+    assert_eq!(outbound.reservation.referenced, 0);
+    assert_eq!(outbound.first_unsent_seq(), 3);
+
+    outbound.push(large(5), None);
+    outbound.on_connect();
+    let (range, _memory) = outbound.start_load().unwrap();
+    outbound.finish_load(*range.end(), range.map(large).collect(), |_| true);
+    let pulled = pull(&mut outbound, 9);
+    let pulled = Vec::from_iter(pulled.iter().map(|copy| (copy.seq, copy.is_resend)));
+    assert_eq!(
+        pulled,
+        [(0, true), (1, true), (2, true), (4, false), (5, false)]
+    );
 }
 
 #[test]
@@ -588,15 +645,14 @@ fn burst_for_an_absent_client_stays_in_memory_only_until_it_is_written() {
     let [mut queue] = absent_queues(4 << 20, 1 << 30);
     let topic = "t".repeat(10_000);
     for _ in 0..150 {
-        assert_eq!(
-            push(&mut queue, QoS::AtLeastOnce, &topic),
-            EnqueueResult::Queued
-        );
+        let pushed = push(&mut queue, QoS::AtLeastOnce, &topic);
+        assert_ne!(pushed, EnqueueResult::Dropped);
     }
+    let beyond_its_share = push(&mut queue, QoS::AtLeastOnce, &topic);
+    assert_eq!(beyond_its_share, EnqueueResult::AwaitsStore);
     for copy in queue.unsent.in_memory() {
-        copy.message
-            .store_as(|| crate::broker::session::message::ContentLocation::Inline);
+        copy.message.store_as(|| ContentLocation::Inline);
     }
-    queue.push(stored_copy(150), None);
+    queue.push(stored_copy(151), None);
     assert!(queue.reservation.referenced <= FREE_BYTES);
 }

@@ -49,6 +49,8 @@ impl Journal for StoreWriter {
             left_at: record.disconnected.map(|(at, _)| self.clock.millis(at)),
             sent: record.disconnected.map(|(_, sent)| sent),
             has_lost_subscriptions: record.has_lost_subscriptions,
+            created_at: Some(record.created_at),
+            was_resumed: record.was_resumed,
             accepted_topics: Vec::new(),
         };
         let value = encode_row(&key, &row);

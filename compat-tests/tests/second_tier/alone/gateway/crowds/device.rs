@@ -39,7 +39,25 @@ pub(super) fn label_of(payload: &[u8]) -> String {
     String::from_utf8_lossy(payload[..LABEL_BYTES].trim_ascii_end()).into_owned()
 }
 
+/// The session that a client expects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Session {
+    Clean,
+    /// A stored session that does not exist yet.
+    New,
+    Resumed,
+}
+
+/// A message that was read and not acknowledged.
+pub(super) struct Incoming {
+    qos: u8,
+    id: u16,
+    label: String,
+    bytes: usize,
+}
+
 /// What a client needs to connect.
+#[derive(Clone)]
 pub(super) struct Entrance {
     address: SocketAddr,
     transport: Transport,
@@ -65,12 +83,20 @@ impl Entrance {
         }
     }
 
-    /// Connects with a clean session.
-    pub(super) async fn connect(&self, name: &str) -> Device {
-        self.open(name, true).await
+    /// Returns the entrance of the same gateway after a restart.
+    pub(super) fn moved_to(&self, address: SocketAddr) -> Self {
+        Self {
+            address,
+            ..self.clone()
+        }
     }
 
-    pub(super) async fn open(&self, name: &str, is_clean: bool) -> Device {
+    /// Connects with a clean session.
+    pub(super) async fn connect(&self, name: &str) -> Device {
+        self.open(name, Session::Clean).await
+    }
+
+    pub(super) async fn open(&self, name: &str, session: Session) -> Device {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_recv_buffer_size(SOCKET_BYTES).unwrap();
         socket.set_send_buffer_size(SOCKET_BYTES).unwrap();
@@ -99,11 +125,16 @@ impl Entrance {
         }
         let shared = || self.passwords.get_key_value(SHARED_LOGIN);
         let (user, password) = self.passwords.get_key_value(name).or_else(shared).unwrap();
-        let flags = if is_clean { 0xc2 } else { 0xc0 };
+        let flags = if session == Session::Clean {
+            0xc2
+        } else {
+            0xc0
+        };
         let mut body = [encode_string("MQTT"), vec![4, flags, 0, 0]].concat();
         body.extend([name, user, password].map(encode_string).concat());
         device.write(&packet(0x10, &body)).await;
-        device.expect(&[0x20, 2, 0, 0]).await;
+        let is_present = u8::from(session == Session::Resumed);
+        device.expect(&[0x20, 2, is_present, 0]).await;
         device
     }
 }
@@ -119,9 +150,13 @@ pub(super) struct Device {
 
 impl Device {
     pub(super) async fn subscribe(&mut self, filter: &str) {
-        let body = [vec![0, 1], encode_string(filter), vec![1]].concat();
+        self.subscribe_at(filter, 1).await;
+    }
+
+    pub(super) async fn subscribe_at(&mut self, filter: &str, qos: u8) {
+        let body = [vec![0, 1], encode_string(filter), vec![qos]].concat();
         self.write(&packet(0x82, &body)).await;
-        self.expect(&[0x90, 3, 0, 1, 1]).await;
+        self.expect(&[0x90, 3, 0, 1, qos]).await;
     }
 
     pub(super) async fn ping(&mut self) {
@@ -131,9 +166,21 @@ impl Device {
 
     /// Publishes one message, and waits for its acknowledgement.
     pub(super) async fn announce(&mut self, topic: &str, bytes: usize, is_retained: bool) {
-        self.publish(topic, bytes, is_retained, Duration::ZERO)
-            .await;
+        let header = if is_retained { 0x33 } else { 0x32 };
+        self.publish(topic, bytes, header, Duration::ZERO).await;
         self.expect(&puback(self.sent)).await;
+    }
+
+    /// Publishes one message at QoS 1 or 2, and completes its exchange.
+    pub(super) async fn send_at(&mut self, topic: &str, bytes: usize, qos: u8) {
+        if qos == 1 {
+            return self.announce(topic, bytes, false).await;
+        }
+        self.publish(topic, bytes, 0x34, Duration::ZERO).await;
+        let [high, low] = self.sent.to_be_bytes();
+        self.expect(&[0x50, 2, high, low]).await;
+        self.write(&[0x62, 2, high, low]).await;
+        self.expect(&[0x70, 2, high, low]).await;
     }
 
     /// Publishes `count` messages below `root`, with a `delay` before the end of each. Returns their
@@ -149,7 +196,7 @@ impl Device {
         let first = self.sent + 1;
         let mut labels = Vec::new();
         for _ in 0..count {
-            labels.push(self.publish(&topic, bytes, false, delay).await);
+            labels.push(self.publish(&topic, bytes, 0x32, delay).await);
         }
         for id in first..=self.sent {
             self.expect(&puback(id)).await;
@@ -157,16 +204,10 @@ impl Device {
         labels
     }
 
-    async fn publish(
-        &mut self,
-        topic: &str,
-        bytes: usize,
-        is_retained: bool,
-        delay: Duration,
-    ) -> String {
+    async fn publish(&mut self, topic: &str, bytes: usize, header: u8, delay: Duration) -> String {
         self.sent += 1;
         let label = format!("{}/{}", self.name, self.sent);
-        let mut start = vec![if is_retained { 0x33 } else { 0x32 }];
+        let mut start = vec![header];
         let mut length = 4 + topic.len() + bytes;
         while length > 0x7f {
             start.push(length.to_le_bytes()[0] | 0x80);
@@ -191,8 +232,24 @@ impl Device {
 
     /// Reads and acknowledges a message, and returns the label and the size of its payload.
     pub(super) async fn receive(&mut self) -> (String, usize) {
+        let message = self.read_message().await;
+        if message.qos == 1 {
+            self.write(&puback(message.id)).await;
+        } else {
+            let [high, low] = message.id.to_be_bytes();
+            self.write(&[0x50, 2, high, low]).await;
+            self.expect(&[0x62, 2, high, low]).await;
+            self.write(&[0x70, 2, high, low]).await;
+        }
+        (message.label, message.bytes)
+    }
+
+    /// Reads a message at QoS 1 or 2.
+    pub(super) async fn read_message(&mut self) -> Incoming {
         let [first] = self.read().await;
-        assert_eq!(first & 0xf6, 0x32, "{} expects a message", self.name);
+        let is_message = matches!(first & 0xf6, 0x32 | 0x34);
+        assert!(is_message, "{} expects a message", self.name);
+        let qos = (first >> 1) & 3;
         let mut length = 0;
         for shift in [0, 7, 14, 21] {
             let [byte] = self.read().await;
@@ -207,8 +264,12 @@ impl Device {
         let label = label_of(&self.read::<LABEL_BYTES>().await);
         let bytes = length - 4 - topic_bytes;
         self.skip(bytes - LABEL_BYTES).await;
-        self.write(&puback(id)).await;
-        (label, bytes)
+        Incoming {
+            qos,
+            id,
+            label,
+            bytes,
+        }
     }
 
     async fn write(&mut self, bytes: &[u8]) {

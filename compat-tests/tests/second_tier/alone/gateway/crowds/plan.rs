@@ -21,6 +21,15 @@ pub(super) struct Plan {
     pub(super) has_own_logins: bool,
     pub(super) reader: Reader,
     pub(super) moments: [Moment; 5],
+    pub(super) downloads: Downloads,
+}
+
+/// A file for each of some devices with stored sessions.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Downloads {
+    pub(super) devices: usize,
+    pub(super) bytes: usize,
+    pub(super) qos: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,13 +113,22 @@ impl Plan {
             Moment::Reconnect,
         ];
         moments.shuffle(&mut rng);
+        let has_own_logins = rng.random();
+        // The files are half as much again as the memory for messages.
+        let bytes = rng.random_range(100_000..=400_000);
+        let downloads = Downloads {
+            devices: memory_mib * MIB * 3 / 8 / bytes,
+            bytes,
+            qos: if seed.is_multiple_of(2) { 1 } else { 2 },
+        };
         Self {
             memory_mib,
             devices,
             transport,
-            has_own_logins: rng.random(),
+            has_own_logins,
             reader,
             moments,
+            downloads,
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
 use weida_testkit::{Gateway, TIMEOUT, eventually};
 
-use super::device::{Entrance, label_of};
+use super::device::{Entrance, Session, label_of};
 use super::plan::Reader;
 use crate::common::config::TestConfig as _;
 
@@ -100,9 +100,12 @@ impl Readers {
                 }
             });
         } else {
-            let mut subscriber = entrance
-                .open("reader", reader == Reader::CleanSession)
-                .await;
+            let session = if reader == Reader::CleanSession {
+                Session::Clean
+            } else {
+                Session::New
+            };
+            let mut subscriber = entrance.open("reader", session).await;
             subscriber.subscribe("plant/#").await;
             self.tasks.spawn(async move {
                 loop {

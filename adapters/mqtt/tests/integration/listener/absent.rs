@@ -1,0 +1,284 @@
+//! The session of an absent client is kept while there is room, and gives way in order.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use weida_engine::access::account::Resource;
+use weida_engine::adapter::IncidentKind;
+use weida_engine::config::{Count, Size};
+use weida_engine::store::{Batch, Table};
+use weida_engine::{Component as _, MemoryStore, Principal, Store as _};
+use weida_mqtt::broker::store::rows::{SessionRow, decode_row, encode_row};
+use weida_mqtt::codec::{QoS, ReasonCode};
+use weida_mqtt::config::{AuthMethod, Config, QueueFull, SessionExpiry};
+use weida_mqtt::testing::message;
+use weida_testkit::wait_for;
+
+use crate::listener::common::{Client, ConnectOptions, Disk, TestServer, advance_clock, allow};
+
+const DAY: Duration = Duration::from_hours(24);
+
+/// Returns the default settings of a listener for logins and anonymous clients.
+fn config() -> Config {
+    let mut config = crate::listener::common::password_config();
+    config.listeners[0].common.auth.push(AuthMethod::Anonymous);
+    config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
+    config.acl.push(allow("anonymous", &["#"], &["#"]));
+    config
+}
+
+/// Returns the options for a session without expiry. An ID that starts with `ann` logs in as her.
+fn options(id: &str) -> ConnectOptions {
+    let options = ConnectOptions::v5(id).not_clean().expiry(u32::MAX);
+    if id.starts_with("ann") {
+        options.login("ann", "ann")
+    } else {
+        options
+    }
+}
+
+/// Connects, subscribes and leaves.
+async fn visit(server: &TestServer, id: &str, filter: &str) {
+    let online = server.metrics.sessions.get();
+    let mut client = Client::connect(server.addr, options(id)).await;
+    let granted = client.subscribe(filter, QoS::AtLeastOnce).await;
+    assert_eq!(granted, ReasonCode::GrantedQos1);
+    client.disconnect(ReasonCode::Success).await;
+    wait_for("the disconnect", || server.metrics.sessions.get() == online).await;
+    // The store's clock counts milliseconds.
+    advance_clock(Duration::from_millis(2)).await;
+}
+
+fn has_session(server: &TestServer, id: &str) -> bool {
+    let sessions = server.handle.sessions();
+    sessions.iter().any(|session| session.client_id == id)
+}
+
+async fn receive(client: &mut Client, count: usize) {
+    for _ in 0..count {
+        let received = client.next_message().await;
+        client.acknowledge(&received).await;
+    }
+}
+
+#[tokio::test]
+async fn sessions_give_way_in_order_also_after_a_restart() {
+    let mut config = config();
+    config.listeners[0].common.max_sessions = Some(Count::new(7));
+    let disk = Disk::new();
+    let server = TestServer::with_disk(config.clone(), &disk).await;
+    visit(&server, "ann-oldest", "t").await;
+    visit(&server, "ann-old", "t").await;
+    advance_clock(8 * DAY).await;
+    for id in [
+        "ann-recent",
+        "long",
+        "long",
+        "short",
+        "early",
+        "late",
+        "short",
+    ] {
+        visit(&server, id, "t").await;
+    }
+    let clock = server.cx.process.clock.clone();
+    server.stop().await;
+
+    let server = TestServer::with_clock(config, &disk, &clock).await;
+    let mut newcomers = Vec::new();
+    for id in ["late", "early", "long", "short", "ann-oldest", "ann-old"] {
+        assert!(has_session(&server, id), "{id}");
+        newcomers.push(server.client(&format!("after-{id}")).await);
+        assert!(!has_session(&server, id), "{id}");
+    }
+    let refused = Client::try_connect(server.addr, options("one-more")).await;
+    assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
+    assert!(has_session(&server, "ann-recent"));
+    let mut incidents = server.handle.incidents().into_iter();
+    let evicted = incidents.find(|incident| incident.kind == IncidentKind::SessionsEvicted);
+    assert_eq!(evicted.unwrap().count, 6);
+}
+
+#[tokio::test]
+async fn login_at_its_share_of_the_sessions_replaces_those_that_are_long_absent() {
+    let mut config = config();
+    config.limits.max_sessions_per_principal = Some(Count::new(2));
+    let server = TestServer::with_disk(config, &Disk::new()).await;
+    for id in ["guest", "ann-1", "ann-2"] {
+        visit(&server, id, "t").await;
+    }
+    let refused = Client::try_connect(server.addr, options("ann-3")).await;
+    assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
+    advance_clock(8 * DAY).await;
+    visit(&server, "ann-3", "t").await;
+    let kept = ["guest", "ann-1", "ann-2"].map(|id| has_session(&server, id));
+    assert_eq!(kept, [true, false, true]);
+}
+
+#[tokio::test]
+async fn random_client_ids_displace_only_each_other() {
+    let limits: [fn(&mut Config); 3] = [
+        |config| config.listeners[0].common.max_sessions = Some(Count::new(10)),
+        |config| config.limits.session_memory = 128 << 10,
+        |config| config.limits.max_filters_total = Count::new(16),
+    ];
+    for limit in limits {
+        let mut config = config();
+        limit(&mut config);
+        let server = TestServer::with_disk(config, &Disk::new()).await;
+        visit(&server, "backend", "readings").await;
+        visit(&server, "ann", "readings").await;
+        for number in 0..40 {
+            visit(&server, &format!("random-{number}"), "other").await;
+        }
+        assert!(server.metrics.sessions_evicted.get() > 0);
+        server
+            .client("device")
+            .await
+            .publish_acked("readings", b"1")
+            .await;
+        for id in ["backend", "ann"] {
+            receive(&mut Client::connect(server.addr, options(id)).await, 1).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn queues_of_random_client_ids_give_way_in_the_store() {
+    let mut disk = Disk::new();
+    disk.0 = Arc::new(MemoryStore::new(1 << 20, 4 << 20));
+    let server = TestServer::with_disk(config(), &disk).await;
+    visit(&server, "backend", "readings").await;
+    for number in 0..6 {
+        visit(
+            &server,
+            &format!("random-{number}"),
+            &format!("old/{number}"),
+        )
+        .await;
+    }
+    let mut device = server.client("device").await;
+    // Both together exceed the store.
+    for number in 0..60 {
+        let topic = format!("old/{}", number % 6);
+        device.publish_acked(&topic, &[0; 40_000]).await;
+    }
+    assert_eq!(server.metrics.sessions_evicted.get(), 0);
+    for _ in 0..60 {
+        device.publish_acked("readings", &[0; 40_000]).await;
+        advance_clock(Duration::from_secs(1)).await;
+    }
+    assert_eq!(server.metrics.queue_dropped(QueueFull::DropNewest).get(), 0);
+
+    // A session does not give way to its own queue.
+    for _ in 0..20 {
+        device.publish_acked("readings", &[0; 40_000]).await;
+        advance_clock(Duration::from_secs(1)).await;
+    }
+    assert!(server.metrics.queue_dropped(QueueFull::DropNewest).get() > 0);
+    receive(
+        &mut Client::connect(server.addr, options("backend")).await,
+        60,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn long_absence_with_messages_is_reported_with_the_command_that_ends_it() {
+    let server = TestServer::with_disk(config(), &Disk::new()).await;
+    visit(&server, "ann-idle", "other").await;
+    visit(&server, "billing", "t").await;
+    server.client("device").await.publish_acked("t", b"1").await;
+    let abandoned = || {
+        let mut incidents = server.handle.incidents().into_iter();
+        incidents.find(|incident| incident.kind == IncidentKind::SessionAbandoned)
+    };
+    advance_clock(6 * DAY).await;
+    assert_eq!(abandoned(), None);
+    advance_clock(2 * DAY).await;
+    let message = abandoned().unwrap().message;
+    let text = "client \"billing\" has been absent for 8 days, with 1 queued messages";
+    assert_eq!(message, text);
+    let (_, command) = message
+        .remedy()
+        .unwrap()
+        .split_once("sessions end ")
+        .unwrap();
+    let (number, _) = command.split_once(" --purge").unwrap();
+    assert!(server.handle.end_session(number.parse().unwrap(), true));
+    assert_eq!(abandoned(), None);
+}
+
+#[tokio::test]
+async fn former_default_expiry_is_lifted_but_that_of_a_client_holds() {
+    let disk = Disk::new();
+    let server = TestServer::with_disk(config(), &disk).await;
+    for id in ["earlier-version", "own-choice"] {
+        let mut client = Client::connect(server.addr, options(id).expiry(7 * 86_400)).await;
+        client.disconnect(ReasonCode::Success).await;
+    }
+    server.wait_offline(2).await;
+    let clock = server.cx.process.clock.clone();
+    server.stop().await;
+    for (key, record) in disk.0.scan(Table::Session.all(), 10).await.unwrap() {
+        let mut row: SessionRow<'_> = decode_row(&key, &record).unwrap();
+        if row.client_id == "earlier-version" {
+            row.created_at = None;
+            let record = encode_row(&key, &row);
+            let written = disk.0.batch(Batch::new().put(key, record)).await;
+            written.unwrap().await.unwrap();
+        }
+    }
+    advance_clock(14 * DAY).await;
+    let server = TestServer::with_clock(config(), &disk, &clock).await;
+    server.wait_offline(1).await;
+    assert!(has_session(&server, "earlier-version"));
+}
+
+#[tokio::test]
+async fn files_in_flight_leave_the_memory_to_other_clients() {
+    const DEVICES: usize = 30;
+    for qos in [QoS::AtLeastOnce, QoS::ExactlyOnce] {
+        let mut config = config();
+        // This has room for a third of the files.
+        config.limits.max_held_bytes = Size::new(1 << 20);
+        let disk = Disk::new();
+        let mut server = TestServer::with_disk(config.clone(), &disk).await;
+        let held = |server: &TestServer| {
+            let account = server.security.accounts().get(&Principal::anonymous());
+            account.held(Resource::Buffers)
+        };
+        let mut office = server.client("office").await;
+        let mut devices = Vec::new();
+        let names = Vec::from_iter((0..DEVICES).map(|number| format!("device-{number}")));
+        for name in &names {
+            let mut device = Client::connect(server.addr, options(name)).await;
+            device.subscribe(name, qos).await;
+            office
+                .publish_with(message(name, &vec![7; 100_000], qos))
+                .await;
+            office.next().await.unwrap();
+            device.next_message().await;
+            devices.push(device);
+        }
+        // No device has acknowledged its file.
+        let mut online = server.client("online").await;
+        online.subscribe("file", QoS::AtLeastOnce).await;
+        office.publish_acked("file", &vec![7; 100_000]).await;
+        receive(&mut online, 1).await;
+        drop(devices);
+        wait_for("the memory is free", || held(&server) == 0).await;
+
+        server.kill().await;
+        let server = TestServer::with_disk(config, &disk).await;
+        assert_eq!(held(&server), 0);
+        for name in &names {
+            let mut device = Client::connect(server.addr, options(name)).await;
+            let file = device.next_message().await;
+            assert_eq!(
+                (file.dup, file.qos, file.payload.len()),
+                (true, qos, 100_000)
+            );
+        }
+    }
+}
