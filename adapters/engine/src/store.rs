@@ -8,6 +8,7 @@ use std::fmt;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -21,11 +22,13 @@ mod clock;
 mod memory;
 pub mod record;
 mod table;
+mod undecodable;
 
 pub use batch::{Batch, KeyRange, Write};
 pub use clock::{ClockReading, FirstStep, ProvisionalTime, StoreClock};
 pub use memory::MemoryStore;
 pub use table::Table;
+pub use undecodable::UndecodableRows;
 
 /// An ordered key-value store.
 ///
@@ -102,6 +105,12 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
 
     /// Returns the operating system's error, if that caused the last refusal for lack of room.
     fn space_error(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the record of the rows that their owners cannot decode. A store that no other release
+    /// can have written has none.
+    fn undecodable_rows(&self) -> Option<Arc<UndecodableRows>> {
         None
     }
 
@@ -254,18 +263,14 @@ pub enum StoreError {
         /// The key.
         key: Bytes,
     },
-    /// A row has an unsupported format version.
+    /// A row has a valid checksum, but a version or an encoding that this release does not know. It
+    /// must stay in the store.
     #[error(
-        "the record with key {key:02x?} has format version {got}, but this release supports \
-         version {supported}"
+        "this release cannot decode the record with key {key:?}; run the release that wrote it"
     )]
-    Version {
+    Undecodable {
         /// The key.
         key: Bytes,
-        /// The version of the row.
-        got: u8,
-        /// The supported version.
-        supported: u8,
     },
 }
 
@@ -279,7 +284,7 @@ impl StoreError {
             | Self::DiskFull { .. }
             | Self::NoSpace(_) => "full",
             Self::Closed | Self::Io(_) | Self::ReadOnly => "io",
-            Self::Corrupt { .. } | Self::Version { .. } => "corrupt",
+            Self::Corrupt { .. } | Self::Undecodable { .. } => "corrupt",
         }
     }
 
@@ -330,15 +335,7 @@ impl StoreError {
             Self::ReadOnly => Self::ReadOnly,
             Self::Io(error) => Self::Io(io::Error::new(error.kind(), error.to_string())),
             Self::Corrupt { key } => Self::Corrupt { key: key.clone() },
-            Self::Version {
-                key,
-                got,
-                supported,
-            } => Self::Version {
-                key: key.clone(),
-                got: *got,
-                supported: *supported,
-            },
+            Self::Undecodable { key } => Self::Undecodable { key: key.clone() },
         }
     }
 }

@@ -452,14 +452,14 @@ impl Sites {
         // A row that cannot be read is ignored, because the sites connect again.
         let row = store.get(KEY).await.ok().flatten();
         let mut saved: BTreeMap<String, SavedSite> = row
-            .and_then(|row| record::decode(&KEY, VERSION, &row).ok())
+            .and_then(|row| store.decode("sites", &KEY, VERSION, &row).ok())
             .unwrap_or_default();
         self.restore(&saved);
         self.changed.send_replace(());
         let mut changes = self.changes();
         loop {
             let current = self.to_saved();
-            if current != saved {
+            if current != saved && store.check_replaceable(&KEY).is_ok() {
                 let batch = Batch::new()
                     .put(KEY, record::encode(&KEY, VERSION, &current))
                     .with_reserve()

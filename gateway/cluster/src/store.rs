@@ -6,7 +6,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use weida_engine::store::{Batch, CommitToken, KeyRange, RangeSummary, StoreSpace, StoreStats};
+use weida_engine::store::{
+    Batch, CommitToken, KeyRange, RangeSummary, StoreSpace, StoreStats, UndecodableRows,
+};
 use weida_engine::{BoxFuture, Store, StoreError};
 
 /// A batch that waits for the owner's task.
@@ -74,6 +76,10 @@ impl Store for ReplicatedStore {
 
     fn space(&self) -> Option<StoreSpace> {
         self.copy().ok()?.space()
+    }
+
+    fn undecodable_rows(&self) -> Option<Arc<UndecodableRows>> {
+        self.copy().ok()?.undecodable_rows()
     }
 
     fn set_max_bytes(&self, max_bytes: u64) {

@@ -545,6 +545,17 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
             let message = format!("I/O error while writing to the store: {cause}");
             current.push(alarm(AlarmCode::StoreFailing, "store", message));
         }
+        if let Some(rows) = persistence.and_then(|routes| routes.store().undecodable_rows()) {
+            for owner in rows.owners() {
+                let message =
+                    "the store has records that this release cannot decode; they are kept";
+                current.push(alarm(
+                    AlarmCode::StoreUndecodable,
+                    &owner,
+                    message.to_owned(),
+                ));
+            }
+        }
         let problems = registry.process().shared::<Credentials>().key_problems();
         let problems = problems.into_iter();
         current.extend(

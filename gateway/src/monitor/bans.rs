@@ -152,6 +152,10 @@ impl BanList {
         let row = store.get(BANS_KEY).await?.unwrap_or_else(|| "[]".into());
         let saved = serde_json::from_slice::<Vec<BanRecord>>(&row).inspect_err(|error| {
             warn!(code = "SEC003", %error, "the saved bans are damaged, and no longer apply");
+            // The store returns a damaged row as empty.
+            if !row.is_empty() {
+                store.report_undecodable("bans", &BANS_KEY);
+            }
         });
         let saved = saved.unwrap_or_default();
         *self.store.lock() = Some(store);
@@ -186,6 +190,7 @@ impl BanList {
         let Some(store) = self.store.lock().clone() else {
             return Ok(());
         };
+        store.check_replaceable(&BANS_KEY)?;
         let _saving = self.saving.lock().await;
         let row = serde_json::to_vec(&*self.records.borrow()).expect("the keys are strings");
         // An operator must be able to ban the client that has filled the store.

@@ -24,7 +24,8 @@ pub(crate) type BrokerAddresses = BTreeMap<String, String>;
 /// Reads the addresses. An unreadable row is ignored.
 pub(crate) async fn load(store: &dyn Store) -> BrokerAddresses {
     let value = store.get(KEY).await.ok().flatten();
-    let addresses = value.and_then(|value| record::decode(&KEY, VERSION, &value).ok());
+    let addresses =
+        value.and_then(|value| store.decode("broker addresses", &KEY, VERSION, &value).ok());
     addresses.unwrap_or_default()
 }
 
@@ -52,6 +53,7 @@ async fn save(
     current: BrokerAddresses,
 ) -> Result<(), StoreError> {
     if current != *stored {
+        store.check_replaceable(&KEY)?;
         let value = record::encode(&KEY, VERSION, &current);
         let batch = Batch::new().with_reserve().with_deferred_sync();
         let batch = batch.put(KEY, value);

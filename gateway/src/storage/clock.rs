@@ -16,10 +16,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the last write may delay a shutdown.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Reads the stored reading. A damaged one is ignored.
+/// Reads the stored reading. An unreadable one is ignored.
 pub(super) async fn load(store: &dyn Store) -> Result<Option<ClockReading>, StoreError> {
     let value = store.get(KEY).await?;
-    Ok(value.and_then(|value| record::decode(&KEY, VERSION, &value).ok()))
+    Ok(value.and_then(|value| store.decode("clock", &KEY, VERSION, &value).ok()))
 }
 
 /// Stores a reading now, at intervals, after each step of the system clock, and at `stop`. Passes the
@@ -57,6 +57,7 @@ pub(super) async fn track(
 }
 
 async fn save(store: &dyn Store, reading: &ClockReading) -> Result<(), StoreError> {
+    store.check_replaceable(&KEY)?;
     let value = record::encode(&KEY, VERSION, reading);
     let batch = Batch::new().with_reserve().with_deferred_sync();
     store.batch(batch.put(KEY, value)).await?.await

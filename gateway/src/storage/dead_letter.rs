@@ -18,7 +18,7 @@ use self::index::ROW_OVERHEAD_BYTES;
 pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage, IndexLimits};
 use super::keys::Table;
 use super::route_store::ScopedStore;
-use super::row::{DeadLetterRow, MessageRow, decode_row, encode_row};
+use super::row::{DeadLetterRow, MessageRow, decode_or_quarantine, encode_row};
 use crate::config::DeadLetterBounds;
 use weida_engine::adapter::DeadLetterOverflow;
 
@@ -382,13 +382,12 @@ impl DeadLetterQueue {
                 continue;
             };
             end = number + 1;
-            match decode_row(&key, &value) {
-                Ok(row) => found.push((number, row)),
-                Err(StoreError::Corrupt { .. }) => {
-                    self.store.quarantine(key, value).await;
+            match decode_or_quarantine(&self.store, key, value).await {
+                Ok(Some(row)) => found.push((number, row)),
+                // An undecodable dead letter stays in the store, and holds up no other.
+                Ok(None) | Err(_) => {
                     self.index.lock().remove(number);
                 }
-                Err(error) => return Err(error),
             }
         }
         Ok((found, end))

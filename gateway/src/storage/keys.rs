@@ -4,7 +4,7 @@
 //! P H(route) seq u64              spooled message
 //! D H(route) seq u64              dead letter
 //! Y H(queue) id u64               durable subscription of a queue
-//! X original key                  unreadable row (quarantine)
+//! X original key                  damaged row (quarantine)
 //! ```
 //!
 //! `H(route)` is a 16-byte hash of the route's ID.
@@ -20,7 +20,7 @@ pub(crate) fn route_hash(route: &str) -> RouteHash {
     key_hash(&[route.as_bytes()])
 }
 
-/// Returns the key under which an unreadable row is quarantined.
+/// Returns the key under which a damaged row is quarantined.
 pub(crate) fn quarantine_key(key: &[u8]) -> Bytes {
     Table::Quarantine.join(&[key])
 }

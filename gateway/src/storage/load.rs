@@ -59,6 +59,8 @@ struct RecoveredRoute {
     route: String,
     spool: SpoolContents,
     dead_letters: DeadLetterIndex,
+    /// The key of an undecodable row, until it has been reported under the route's name.
+    undecodable: Option<Bytes>,
 }
 
 impl RecoveredRoute {
@@ -72,7 +74,7 @@ impl Persistence {
     /// closes.
     ///
     /// # Errors
-    /// Fails if the store cannot be read, or has a row with an unknown version.
+    /// Fails if the store cannot be read.
     pub async fn load(
         store: Arc<dyn Store>,
         failed: CancellationToken,
@@ -91,9 +93,13 @@ impl Persistence {
             store: &*store,
             index_limits,
             damaged: 0,
+            undecodable: HashMap::new(),
         };
         let mut recovered = scanner.spools().await?;
         scanner.dead_letters(&mut recovered).await?;
+        for (route, key) in scanner.undecodable {
+            recovered.entry(route).or_default().undecodable = Some(key);
+        }
         let damaged = scanner.damaged;
         if damaged > 0 {
             warn!(
@@ -162,7 +168,13 @@ impl Persistence {
     }
 
     fn route_store(&self, routes: &mut RouteData, route: &RouteId) -> Arc<ScopedStore> {
-        let entry = routes.stores.entry(route_hash(route.as_str()));
+        let hash = route_hash(route.as_str());
+        if let Some(recovered) = routes.recovered.get_mut(&hash)
+            && let Some(key) = recovered.undecodable.take()
+        {
+            self.store.report_undecodable(route.as_str(), &key);
+        }
+        let entry = routes.stores.entry(hash);
         let store = entry.or_insert_with(|| {
             let store = Arc::clone(&self.store);
             let failed = self.store_failed.clone();
@@ -260,7 +272,8 @@ impl Persistence {
         let stored = routes
             .recovered
             .values()
-            .filter(|recovered| recovered.messages() > 0);
+            // Only a readable row tells the route's name.
+            .filter(|recovered| recovered.messages() > 0 && !recovered.route.is_empty());
         stored
             .map(|recovered| (recovered.route.clone(), recovered.messages()))
             .collect()
@@ -269,6 +282,9 @@ impl Persistence {
     /// Logs the stored messages of each route that is not running. They stay in the store.
     pub fn log_orphans(&self, disabled: &[crate::config::RouteConfig]) {
         for recovered in self.routes.lock().recovered.values() {
+            if let Some(key) = &recovered.undecodable {
+                self.store.report_undecodable("removed routes", key);
+            }
             let messages = recovered.spool.messages;
             let dead_letter_count = recovered.dead_letters.size().0;
             let is_disabled = disabled
@@ -307,6 +323,8 @@ struct TableScanner<'a> {
     store: &'a dyn Store,
     index_limits: IndexLimits,
     damaged: u64,
+    /// The first undecodable row of each route.
+    undecodable: HashMap<RouteHash, Bytes>,
 }
 
 impl TableScanner<'_> {
@@ -411,8 +429,8 @@ impl TableScanner<'_> {
     }
 
     /// Visits the rows of `range` with their sizes until `max_bytes` are read, and quarantines
-    /// unreadable ones. If the store is too full for that, they stay and are visited as `None`, so
-    /// that the process can still start. Returns the number of the last row.
+    /// damaged ones. If the store is too full for that, they stay and are visited as `None`, like
+    /// undecodable ones, so that the process can still start. Returns the number of the last row.
     async fn visit<T: DeserializeOwned>(
         &mut self,
         table: Table,
@@ -437,7 +455,10 @@ impl TableScanner<'_> {
                     (Some((route, number)), Ok(row)) => {
                         visit(route, number, Some((row, value.len())));
                     }
-                    (_, Err(error @ StoreError::Version { .. })) => return Err(error),
+                    (Some((route, number)), Err(StoreError::Undecodable { .. })) => {
+                        self.undecodable.entry(route).or_insert(key);
+                        visit(route, number, None);
+                    }
                     (row_id, Ok(_) | Err(_)) => {
                         self.damaged += 1;
                         unreadable.extend(row_id);

@@ -38,7 +38,7 @@ impl PendingMoves {
     /// Reads the record. A damaged one is ignored, which leaves the rest of each move orphaned.
     pub(super) async fn load(store: Arc<dyn Store>) -> Result<Self, StoreError> {
         let row = store.get(KEY).await?;
-        let targets = row.and_then(|row| record::decode(&KEY, VERSION, &row).ok());
+        let targets = row.and_then(|row| store.decode("spool moves", &KEY, VERSION, &row).ok());
         let targets: Targets = targets.unwrap_or_default();
         Ok(Self {
             store,
@@ -80,6 +80,7 @@ impl PendingMoves {
         let mut saved = self.saved.lock().await;
         let targets = self.all();
         if *saved != targets {
+            self.store.check_replaceable(&KEY)?;
             let row = record::encode(&KEY, VERSION, &targets);
             let batch = Batch::new().without_size_limit().put(KEY, row);
             self.store.batch(batch).await?.await?;

@@ -110,7 +110,9 @@ impl QueueStorage for QueueStore {
                     let id = Table::Subscription.parse(&key);
                     match id.map(|(_, id)| decode(id, &key, &value)) {
                         Some(Ok(())) => {}
-                        Some(Err(error @ StoreError::Version { .. })) => return Err(error),
+                        Some(Err(StoreError::Undecodable { .. })) => {
+                            return Err(store.report_undecodable(&key));
+                        }
                         Some(Err(_)) | None => {
                             store.quarantine(key, value).await;
                             damaged += 1;

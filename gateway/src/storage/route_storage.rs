@@ -7,7 +7,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 use weida_engine::engine::{
-    DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture,
+    DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
 use weida_engine::store::StoreClock;
 use weida_engine::{DeadLetterInfo, Envelope, Outcome, SourceKind, SourceMode, StoreError};
@@ -138,11 +138,16 @@ impl RouteStore for RouteStorage {
     fn read(&self, rows: Rows, max_bytes: usize) -> StoreFuture<'_, Vec<SpoolRow>> {
         Box::pin(async move {
             let rows = self.spool.read(rows, max_bytes).await?.into_iter();
-            let rows = rows.map(|(seq, row)| SpoolRow {
-                seq,
-                envelope: row.and_then(|row| self.envelope(row)),
+            let rows = rows.map(|(seq, row)| {
+                let is_intact = row.is_some();
+                let envelope = row.and_then(|row| self.envelope(row));
+                if is_intact && envelope.is_none() {
+                    self.store.report_undecodable(&self.spool.key(seq));
+                    return Err(StoreUnavailable);
+                }
+                Ok(SpoolRow { seq, envelope })
             });
-            Ok(rows.collect())
+            rows.collect()
         })
     }
 

@@ -233,7 +233,12 @@ impl ScopedStore {
         self.store.summarize(range).await
     }
 
-    /// Moves an unreadable row to the quarantine table for later inspection. If the write fails,
+    /// Records that the route cannot decode the row at `key`, and returns the error for that.
+    pub(crate) fn report_undecodable(&self, key: &[u8]) -> StoreError {
+        self.store.report_undecodable(self.route.as_str(), key)
+    }
+
+    /// Moves a damaged row to the quarantine table for later inspection. If the write fails,
     /// the row stays until the next start. This does not wait for a sync, because one damaged file
     /// can hold thousands of rows.
     pub(crate) async fn quarantine(&self, key: Bytes, value: Bytes) {

@@ -39,17 +39,32 @@ pub(crate) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
 }
 
 pub(crate) fn decode_row<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
-    let owned_key = || Bytes::copy_from_slice(key);
-    match record::check(key, value)? {
-        (version, row) if reads_format(version.into()) => {
-            postcard::from_bytes(row).map_err(|_| StoreError::Corrupt { key: owned_key() })
-        }
-        (got, _) => Err(StoreError::Version {
-            key: owned_key(),
-            got,
-            supported: VERSION,
-        }),
+    let undecodable = || StoreError::Undecodable {
+        key: Bytes::copy_from_slice(key),
+    };
+    let (version, row) = record::check(key, value)?;
+    if !reads_format(version.into()) {
+        return Err(undecodable());
     }
+    postcard::from_bytes(row).map_err(|_| undecodable())
+}
+
+/// Decodes a row of `store`. A damaged one is quarantined and returned as `None`.
+///
+/// # Errors
+/// Fails if the row is intact but undecodable. It is reported, and stays in place.
+pub(crate) async fn decode_or_quarantine<T: DeserializeOwned>(
+    store: &ScopedStore,
+    key: Bytes,
+    value: Bytes,
+) -> Result<Option<T>, StoreError> {
+    match decode_row(&key, &value) {
+        Ok(row) => return Ok(Some(row)),
+        Err(StoreError::Undecodable { .. }) => return Err(store.report_undecodable(&key)),
+        Err(_) => {}
+    }
+    store.quarantine(key, value).await;
+    Ok(None)
 }
 
 /// A stored message. The peer's identity is stored as plain text, and is not trusted when read

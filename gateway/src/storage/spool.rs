@@ -12,7 +12,7 @@ use weida_engine::{Envelope, StoreError};
 use super::keys::Table;
 use super::route_storage::RouteStorage;
 use super::route_store::ScopedStore;
-use super::row::{MessageRow, decode_row, encode_row};
+use super::row::{MessageRow, decode_or_quarantine, encode_row};
 
 /// Rows whose numbers differ by at most this much are read in one scan, with those between them.
 /// The store reads its files in larger pieces anyway.
@@ -85,7 +85,7 @@ impl Spool {
     }
 
     /// Reads rows until they amount to `max_bytes`. A damaged one is quarantined and returned as
-    /// `None`.
+    /// `None`. An undecodable one fails the read, so that no later message passes it.
     pub(super) async fn read(
         &self,
         rows: Rows,
@@ -133,17 +133,15 @@ impl Spool {
                     continue;
                 }
                 read.room = read.room.saturating_sub(value.len());
-                let row = decode_row(&key, &value).ok();
-                if row.is_none() {
-                    self.store.quarantine(key, value).await;
-                }
-                read.rows.push((seq, row));
+                let row = decode_or_quarantine(&self.store, key, value).await;
+                read.rows.push((seq, row.map_err(|_| StoreUnavailable)?));
             }
         }
         Ok(())
     }
 
-    /// Reads up to `max_rows` rows that start at `from`, and stops after `max_bytes`.
+    /// Reads up to `max_rows` rows that start at `from`, and stops after `max_bytes`. A page ends
+    /// before an undecodable row, and the next one fails.
     pub(super) async fn read_page(
         &self,
         from: u64,
@@ -164,12 +162,15 @@ impl Spool {
             };
             range = range.after(last);
             for (key, value) in rows {
-                match (Table::Spool.parse(&key), decode_row(&key, &value)) {
-                    (Some((_, seq)), Ok(row)) => {
-                        bytes += value.len();
-                        page.push((seq, row));
-                    }
-                    _ => self.store.quarantine(key, value).await,
+                let Some(seq) = row_number(&key) else {
+                    continue;
+                };
+                bytes += value.len();
+                match decode_or_quarantine(&self.store, key, value).await {
+                    Ok(Some(row)) => page.push((seq, row)),
+                    Ok(None) => continue,
+                    Err(error) if page.is_empty() => return Err(error),
+                    Err(_) => return Ok(page),
                 }
                 if page.len() >= max_rows || bytes >= max_bytes {
                     return Ok(page);
@@ -201,7 +202,7 @@ impl RouteStorage {
     }
 
     /// Reads the last rows below `end`, oldest first, and lowers `end` past them. Returns `None` if
-    /// there are none. Damaged rows are quarantined.
+    /// there are none. Damaged rows are quarantined, and an undecodable one is an error.
     pub(crate) async fn read_spool_backward(
         &self,
         end: &mut u64,
@@ -226,9 +227,10 @@ impl RouteStorage {
         *end = end.saturating_sub(span);
         let mut page = SpoolPage::new();
         for (key, value) in rows {
-            match (row_number(&key), decode_row(&key, &value)) {
-                (Some(number), Ok(row)) => page.push((number, row)),
-                _ => store.quarantine(key, value).await,
+            if let Some(number) = row_number(&key)
+                && let Some(row) = decode_or_quarantine(store, key, value).await?
+            {
+                page.push((number, row));
             }
         }
         Ok(Some(page))

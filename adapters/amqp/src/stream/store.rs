@@ -77,11 +77,13 @@ impl PositionStore {
         &self.recorder
     }
 
-    async fn load(&self) -> Result<Option<PositionRow>, StoreError> {
+    async fn load(&self, route: &RouteId) -> Result<Option<PositionRow>, StoreError> {
         let Some(value) = self.store.get(self.key.clone()).await? else {
             return Ok(None);
         };
-        record::decode(&self.key, VERSION, &value).map(Some)
+        self.store
+            .decode(route.as_str(), &self.key, VERSION, &value)
+            .map(Some)
     }
 
     async fn save(&self, row: Option<&PositionRow>) -> Result<(), StoreError> {
@@ -103,11 +105,13 @@ impl PositionStore {
             .any(|address| self.addresses.contains(address))
     }
 
-    /// Loads the stored position into `stream`. Returns a writer for its changes.
-    pub(crate) async fn restore(self, stream: &mut StreamPosition) -> PositionWriter {
+    /// Loads the stored position into `stream`. Returns a writer for its changes, or `None` if the
+    /// position is undecodable. The route must then not consume, so that the row stays as it is.
+    pub(crate) async fn restore(self, stream: &mut StreamPosition) -> Option<PositionWriter> {
         let configured = explicit_offset(stream.configured);
         let mut changes = stream.changes.subscribe();
-        match self.load().await {
+        let loaded = self.load(&stream.route).await;
+        match loaded {
             // The operator rewinds a route by changing `start`.
             Ok(Some(row)) if configured.is_some() && configured != row.configured => {}
             // The broker may only have moved, and then starting at the end would skip the backlog.
@@ -117,6 +121,7 @@ impl PositionStore {
                 stream.set(Some(Position::First));
             }
             Ok(row) => stream.set(row.map(|row| row.position)),
+            Err(StoreError::Undecodable { .. }) => return None,
             Err(error) => {
                 let route = &stream.route;
                 warn!(%route, %error, "cannot read the stream position; starting over");
@@ -127,12 +132,12 @@ impl PositionStore {
         if stream.is_known() {
             changes.mark_changed();
         }
-        PositionWriter {
+        Some(PositionWriter {
             store: self,
             route: stream.route.clone(),
             configured,
             changes,
-        }
+        })
     }
 }
 

@@ -143,7 +143,7 @@ async fn run(
     let route = Route::new(id.into(), Template::identity(&WEIDA));
     let store = PositionStore::new(cx, &broker, &route, queue);
     let mut stream = StreamPosition::new(route.name, Some(configured));
-    let writer = store.restore(&mut stream).await;
+    let writer = store.restore(&mut stream).await.unwrap();
     let start = subscribe(&mut stream);
     deliver(&mut stream, 5);
     drop(stream);

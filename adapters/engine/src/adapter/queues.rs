@@ -131,7 +131,7 @@ pub trait QueueStorage: Send + Sync + fmt::Debug {
     fn record_key(&self, id: u64) -> Bytes;
 
     /// Passes each record to `decode`. Quarantines those that it rejects, and returns their number.
-    /// [`StoreError::Version`] ends the scan instead.
+    /// [`StoreError::Undecodable`] ends the scan instead.
     fn read_records<'a>(
         &'a self,
         decode: &'a mut RecordDecoder<'a>,

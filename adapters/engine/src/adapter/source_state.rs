@@ -118,7 +118,7 @@ impl SourceStates {
     /// A row that cannot be read is ignored, because the running routes report their state again.
     pub async fn load(&self, store: &dyn Store) {
         if let Ok(Some(row)) = store.get(KEY).await
-            && let Ok(routes) = record::decode(&KEY, VERSION, &row)
+            && let Ok(routes) = store.decode("list of source states", &KEY, VERSION, &row)
         {
             *self.routes.lock() = routes;
         }
@@ -135,6 +135,7 @@ impl SourceStates {
     }
 
     async fn save(&self, store: &dyn Store) -> Result<(), StoreError> {
+        store.check_replaceable(&KEY)?;
         let row = record::encode(&KEY, VERSION, &*self.routes.lock());
         let batch = Batch::new().put(KEY, row).with_reserve();
         store.batch(batch.with_deferred_sync()).await?.await
@@ -380,8 +381,15 @@ impl LastSeenRow {
 
     /// Returns the value, or `None` if it is missing or cannot be read. Cancel safe.
     pub async fn load<T: DeserializeOwned>(&mut self) -> Option<T> {
-        self.stored = self.store.as_ref()?.get(self.key.clone()).await.ok()?;
-        record::decode(&self.key, VERSION, self.stored.as_ref()?).ok()
+        let store = self.store.as_ref()?;
+        self.stored = store.get(self.key.clone()).await.ok()?;
+        let row = self.stored.as_ref()?;
+        let decoded = store.decode("last seen state of sources", &self.key, VERSION, row);
+        if matches!(decoded, Err(StoreError::Undecodable { .. })) {
+            // The row must not be replaced.
+            self.store = None;
+        }
+        decoded.ok()
     }
 
     /// Writes `value` if it has changed, without waiting for a sync. Cancel safe.

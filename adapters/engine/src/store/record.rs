@@ -57,24 +57,21 @@ pub fn check<'a>(key: &[u8], record: &'a [u8]) -> Result<(u8, &'a [u8]), StoreEr
 /// accept what earlier releases wrote, for example through `#[serde(default)]` on a new field.
 ///
 /// # Errors
-/// Returns [`StoreError::Corrupt`] if the record is damaged, and [`StoreError::Version`] if it has
-/// a later version.
+/// Returns [`StoreError::Corrupt`] if the record is damaged, and [`StoreError::Undecodable`] if it
+/// has a later version or is no `T`.
 pub fn decode<T: DeserializeOwned>(
     key: &[u8],
     version: u8,
     record: &[u8],
 ) -> Result<T, StoreError> {
     let (got, value) = check(key, record)?;
-    if got > version {
-        return Err(StoreError::Version {
-            key: Bytes::copy_from_slice(key),
-            got,
-            supported: version,
-        });
-    }
-    ciborium::from_reader(value).map_err(|_| StoreError::Corrupt {
+    let undecodable = || StoreError::Undecodable {
         key: Bytes::copy_from_slice(key),
-    })
+    };
+    if got > version {
+        return Err(undecodable());
+    }
+    ciborium::from_reader(value).map_err(|_| undecodable())
 }
 
 fn checksum(key: &[u8], body: &[u8]) -> u32 {
@@ -103,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_key_or_later_version_is_detected() {
+    fn wrong_key_is_damage_and_a_later_version_or_other_type_is_not() {
         let record = encode(b"k", 1, &7u8);
         assert!(matches!(
             decode::<u8>(b"l", 1, &record),
@@ -112,15 +109,11 @@ mod tests {
         assert_eq!(decode::<u8>(b"k", 2, &record).unwrap(), 7);
         assert!(matches!(
             decode::<u8>(b"k", 1, &encode(b"k", 2, &7u8)),
-            Err(StoreError::Version {
-                got: 2,
-                supported: 1,
-                ..
-            })
+            Err(StoreError::Undecodable { .. })
         ));
         assert!(matches!(
             decode::<String>(b"k", 1, &record),
-            Err(StoreError::Corrupt { .. })
+            Err(StoreError::Undecodable { .. })
         ));
     }
 

@@ -65,7 +65,7 @@ tables! {
     Forwarded = b'V',
     /// MQTT wills.
     Will = b'W',
-    /// Unreadable rows, under their original keys.
+    /// Damaged rows, under their original keys.
     Quarantine = b'X',
     /// The durable subscriptions of weida queues.
     Subscription = b'Y',

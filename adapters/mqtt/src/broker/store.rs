@@ -10,6 +10,7 @@
 //! | `lease` | Assigns the loaded state to components |
 //! | `read_queue` | Reloads spilled messages |
 //! | `brokers` | Client sessions with remote brokers |
+//! | `undecodable` | Intact rows that this release cannot decode |
 
 mod batch;
 mod brokers;
@@ -21,6 +22,7 @@ mod load;
 mod logins;
 mod read_queue;
 pub mod rows;
+mod undecodable;
 mod writer;
 
 pub(crate) use batch::BodyRefCounts;
@@ -28,4 +30,5 @@ pub(crate) use brokers::{BrokerRows, StoredBroker};
 pub(crate) use lease::{StoreLease, lease_broker, lease_listeners};
 pub(crate) use load::{LoadedState, OwnerlessQueues, StoredRetained, StoredSession, group_hash};
 pub(crate) use logins::identity;
+pub(crate) use undecodable::UndecodableSessions;
 pub(crate) use writer::StoreWriter;

@@ -19,7 +19,8 @@ use super::dial::{Dial, Tcp};
 use super::reconnect::BrokerConnection;
 use super::reload::{ClientSessions, ConnectionSetup, Update, Updates};
 use crate::broker::store::{
-    BodyRefCounts, BrokerRows, StoreLease, StoreWriter, StoredBroker, lease_broker,
+    BodyRefCounts, BrokerRows, StoreLease, StoreWriter, StoredBroker, UndecodableSessions,
+    lease_broker,
 };
 use crate::codec::TopicFilter;
 use crate::config::client::ClientConfig;
@@ -51,6 +52,8 @@ pub struct ClientTask {
     connections: Vec<BrokerConnection<Tcp>>,
     added: mpsc::Receiver<ConnectionSetup>,
     store: Option<(Arc<StoreWriter>, StoreLease)>,
+    /// Whether a stored session has undecodable rows, which a connection would change.
+    must_wait: bool,
     drain: Duration,
 }
 
@@ -66,16 +69,20 @@ impl MqttClient {
         cx: &ComponentContext,
     ) -> Result<(Self, ClientTask), ComponentError> {
         let (mut stored, lease) = lease_broker(cx, &config.broker.name).await?.unzip();
+        let undecodable = cx.shared::<UndecodableSessions>();
+        let mut must_wait = (stored.as_ref()).is_some_and(|stored| stored.has_any(&undecodable));
         let (starter, added) = mpsc::channel(MAX_ADDED_SESSIONS);
         let (client, mut connections) =
             Self::with_connections(config, cx, stored.as_mut(), starter, || Tcp)?;
-        if let Some(store) = &cx.process.store {
+        if let (Some(store), Some(stored)) = (&cx.process.store, &stored) {
             for connection in &mut connections {
                 let broker = &config.broker.name;
                 let id = connection.client_id.as_str();
+                // The session's own row may be the undecodable one.
+                must_wait |= BrokerRows::new(&stored.writer, broker, id).is_among(&undecodable);
                 let (row, held) = HeldValuesRow::load(Arc::clone(store), broker, id).await;
                 let session = &mut connection.session;
-                session.held_row = Some(row);
+                session.held_row = row;
                 session.endpoints.sinks.held = held;
             }
         }
@@ -84,6 +91,7 @@ impl MqttClient {
             connections,
             added,
             store: stored.map(|stored| stored.writer).zip(lease),
+            must_wait,
             drain: config.drain_timeout,
         };
         Ok((client, task))
@@ -164,8 +172,13 @@ impl ClientTask {
             connections,
             mut added,
             store,
+            must_wait,
             drain,
         } = self;
+        if must_wait {
+            shutdown.cancelled().await;
+            return Ok(());
+        }
         sessions.lock().record_backlogs();
         let stop_writer = CancellationToken::new();
         let mut writer_task = JoinSet::new();

@@ -37,6 +37,7 @@ pub(crate) fn restore(servers: &[Arc<ServerContext>], loaded: LoadedState, clock
         ownerless,
         shared_queues,
         mut retained,
+        undecodable,
     } = loaded;
     if let Some(server) = servers.first() {
         if !ownerless.is_empty() {
@@ -52,7 +53,7 @@ pub(crate) fn restore(servers: &[Arc<ServerContext>], loaded: LoadedState, clock
         }
         *server.ownerless.lock() = ownerless;
     }
-    let mut shared_queues = StoredQueues::new(shared_queues);
+    let mut shared_queues = StoredQueues::new(shared_queues, undecodable.last_shared_seq);
     let mut unmatched = 0;
     let mut revoked = RevokedCounts::default();
     let mut memory = FilterMemory::default();
@@ -119,7 +120,9 @@ pub(crate) fn restore(servers: &[Arc<ServerContext>], loaded: LoadedState, clock
             "stored subscriptions do not fit into memory and receive nothing; \
              raise `limits.memory_high` and restart"
         );
-    } else if let Some(server) = servers.first() {
+    } else if let Some(server) = servers.first()
+        && undecodable.sessions.is_empty()
+    {
         // The remaining queues have no member.
         shared_queues.delete(&**server.sessions.journal());
     }

@@ -15,15 +15,16 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use weida_engine::store::{Batch, KeyRange, Table, record};
 use weida_engine::{Store, StoreError};
 
-use self::alarms::PastAlarms;
 pub(super) use self::alarms::Raise;
 pub use self::alarms::RaisedAlarm;
+use self::alarms::PastAlarms;
 use self::starts::{MAX_STARTS, StartRecord};
 pub(crate) use self::starts::{NewFolder, Stop};
 pub use self::starts::{PreviousRun, StartInfo};
@@ -98,7 +99,7 @@ impl Past {
     }
 
     /// Reads what earlier runs have left in `store`, and records the start of the gateway `name`.
-    /// Rows that cannot be read are deleted by the next write.
+    /// Damaged rows are deleted by the next write. After an undecodable one, nothing is written.
     pub(crate) async fn record_start(
         &self,
         store: Option<Arc<dyn Store>>,
@@ -113,7 +114,10 @@ impl Past {
                 // The gateway must start without its history.
                 saved.extend(rows.await.unwrap_or_default());
             }
-            self.store.get_or_init(|| store);
+            match saved.iter().find(|(key, value)| is_undecodable(key, value)) {
+                Some((key, _)) => drop(store.report_undecodable("alarm history", key)),
+                None => _ = self.store.get_or_init(|| store),
+            }
         }
         self.records.lock().start(&saved, name, new_folder, now);
         drop(saved);
@@ -246,6 +250,22 @@ impl Records {
 
 fn row_key(prefix: &[u8], number: u64) -> Bytes {
     [prefix, &number.to_be_bytes()].concat().into()
+}
+
+/// The row of any release's alarm. One whose code this release does not have is only forgotten.
+#[derive(Deserialize)]
+struct AnyAlarm {
+    #[serde(rename = "code")]
+    _code: String,
+}
+
+fn is_undecodable(key: &[u8], value: &[u8]) -> bool {
+    let error = if key.starts_with(&ALARM_ROWS) {
+        record::decode::<AnyAlarm>(key, VERSION, value).err()
+    } else {
+        record::decode::<StartRecord>(key, VERSION, value).err()
+    };
+    matches!(error, Some(StoreError::Undecodable { .. }))
 }
 
 /// Returns the readable rows with `prefix`, by number.

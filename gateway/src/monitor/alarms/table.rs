@@ -198,6 +198,12 @@ alarms! {
         "Check the disk, and have the senders repeat the messages. A clean restart ends this \
          alarm.",
     ),
+    StoreUndecodable = critical(
+        "store_undecodable",
+        "The store has intact records that this release [cannot \
+         decode](store.md#records-of-another-release). What they belong to waits.",
+        "Run the release that wrote them, and report the problem.",
+    ),
     SessionsNotKept = critical(
         "sessions_not_kept",
         "Session changes cannot be written, so their acknowledgements wait.",

@@ -52,7 +52,12 @@ impl Pauses {
         if let Some(store) = &self.process.store
             && let Ok(Some(row)) = store.get(KEY).await
         {
-            *self.since.lock() = serde_json::from_slice(&row).unwrap_or_default();
+            match serde_json::from_slice(&row) {
+                Ok(since) => *self.since.lock() = since,
+                // The store returns a damaged row as empty.
+                Err(_) if row.is_empty() => {}
+                Err(_) => drop(store.report_undecodable("paused routes", &KEY)),
+            }
         }
     }
 
@@ -81,6 +86,7 @@ impl Pauses {
         let Some(store) = &self.process.store else {
             return Ok(());
         };
+        store.check_replaceable(&KEY)?;
         let _writing = self.writing.lock().await;
         let row = serde_json::to_vec(&*self.since.lock()).expect("the keys are strings");
         // A full store or disk still accepts a batch that deletes a row and adds a slightly larger

@@ -15,7 +15,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 use weida_engine::store::{
-    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreSpace, StoreStats, Write,
+    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreSpace, StoreStats,
+    UndecodableRows, Write,
 };
 use weida_engine::{BoxFuture, Store, StoreError};
 use weida_store::{Damage, DamageKind, FileSystem, Options, Reader, Writer};
@@ -31,8 +32,8 @@ const REQUEST_OVERHEAD_BYTES: usize = 256;
 
 /// A store on disk. A write resolves after its sync, so its commit token is already resolved.
 ///
-/// A row whose record turns out to be damaged is read with an empty value. Its owner then fails to
-/// decode it, and accounts for it like for any unreadable row. In a copy of a cluster's log, all
+/// A row whose record turns out to be damaged is read with an empty value. Its owner then finds a
+/// wrong checksum, and accounts for it like for any damaged row. In a copy of a cluster's log, all
 /// reads fail from then on instead.
 ///
 /// Dropping the store blocks until the queued writes have finished.
@@ -47,6 +48,7 @@ pub(super) struct DiskStore {
     min_free_disk: u64,
     capacity: Arc<Semaphore>,
     is_damaged_copy: Arc<AtomicBool>,
+    undecodable_rows: Arc<UndecodableRows>,
     /// The writer's queue, and a channel whose end stops the check. `None` only during drop.
     channels: Option<(Sender<Request>, Sender<()>)>,
     threads: Vec<JoinHandle<()>>,
@@ -99,6 +101,7 @@ impl DiskStore {
             min_free_disk,
             capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
             is_damaged_copy,
+            undecodable_rows: Arc::default(),
             channels: Some((queue, stop)),
             threads: vec![checker, writer],
         })
@@ -254,6 +257,10 @@ impl Store for DiskStore {
 
     fn space_error(&self) -> Option<String> {
         self.space_error.lock().clone()
+    }
+
+    fn undecodable_rows(&self) -> Option<Arc<UndecodableRows>> {
+        Some(Arc::clone(&self.undecodable_rows))
     }
 
     fn set_max_bytes(&self, max_bytes: u64) {

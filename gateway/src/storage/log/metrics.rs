@@ -79,7 +79,7 @@ impl StoreMetrics {
         self.errors("missing").map(Counter::inc);
     }
 
-    /// Counts the rows that `batch` quarantines because they cannot be decoded. A row without a
+    /// Counts the rows that `batch` quarantines because they are damaged. A row without a
     /// value has already been counted as damaged.
     pub(super) fn record_quarantined(&self, batch: &Batch) {
         for write in batch.writes() {

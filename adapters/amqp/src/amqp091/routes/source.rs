@@ -136,7 +136,9 @@ impl QueueConsumer {
         drain: Duration,
     ) {
         let recorder = positions.recorder().clone();
-        let writer = positions.restore(&mut self.position).await;
+        let Some(writer) = positions.restore(&mut self.position).await else {
+            return stop.cancelled().await;
+        };
         let restored = history.load().await;
         self.set_history(restored);
         let saving = history.save_changes(self.history.subscribe());

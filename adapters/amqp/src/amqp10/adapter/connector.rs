@@ -122,7 +122,15 @@ impl Connector {
         for ((mut endpoint, own_id, positions), status) in endpoints.into_iter().zip(statuses) {
             let broker = Broker::clone(&broker);
             if let (RouteEndpoint::Source(source), Some(positions)) = (&mut endpoint, positions) {
-                routes.spawn(positions.restore(source.position()).await.run());
+                let Some(writer) = positions.restore(source.position()).await else {
+                    let stop = routes.token().clone();
+                    routes.spawn(async move {
+                        stop.cancelled().await;
+                        drop(endpoint);
+                    });
+                    continue;
+                };
+                routes.spawn(writer.run());
             }
             // A broker's connection limit may reject one route, which must not delay the others.
             let pool = broker.pool();

@@ -50,7 +50,7 @@ struct RegistryState {
     links: HashMap<LinkKey, Terminus>,
     /// The expiry times of detached links.
     expiries: BTreeSet<(Instant, LinkKey)>,
-    /// Links whose rows are corrupt.
+    /// Links whose rows are corrupt or undecodable.
     corrupt: HashSet<LinkKey>,
     /// Deleted termini that may have orphaned messages, by listener and address.
     orphans: HashMap<AddressKey, VecDeque<TerminusId>>,
@@ -115,7 +115,7 @@ pub(crate) struct OpenRequest<'a> {
 pub(crate) enum OpenError {
     /// The link to resume does not exist.
     Unknown,
-    /// The link's row is corrupt.
+    /// The link's row is corrupt or undecodable.
     Corrupt,
     /// The principal has reached its limit of durable links.
     TooMany,
@@ -139,8 +139,7 @@ impl TerminusRegistry {
     ///
     /// # Errors
     ///
-    /// Returns a [`StoreError`] if the store cannot be read, or if a row has an unsupported
-    /// version.
+    /// Returns a [`StoreError`] if the store cannot be read.
     pub async fn load(store: Arc<dyn Store>, clock: StoreClock) -> Result<Arc<Self>, StoreError> {
         let registry = Self {
             storage: Arc::new(TerminusStore::new(store)),
@@ -149,6 +148,7 @@ impl TerminusRegistry {
             orphaned: watch::Sender::new(()),
         };
         let mut range = rows::all_termini();
+        let mut knows_all_links = true;
         loop {
             let page = registry
                 .storage
@@ -172,11 +172,19 @@ impl TerminusRegistry {
                         registry.quarantine(key, value);
                         registry.state.lock().corrupt.insert(link);
                     }
-                    Err(error) => return Err(error),
+                    Err(_) => {
+                        registry.report_undecodable(&key);
+                        registry.state.lock().corrupt.insert(link);
+                        knows_all_links = false;
+                    }
                 }
             }
         }
         registry.find_orphans().await?;
+        if !knows_all_links {
+            // They may belong to the undecodable link, so no other receiver may take them.
+            registry.state.lock().orphans.clear();
+        }
         let links = registry.state.lock().links.len();
         if links > 0 {
             info!(links, "restored durable AMQP links from the store");
@@ -220,22 +228,27 @@ impl TerminusRegistry {
                 let Some(id) = TerminusId::from_row(&key) else {
                     continue;
                 };
-                if !self.state.lock().ids.contains(&id) {
-                    match rows::decode_row::<MessageRow>(&key, &value) {
-                        Ok(row) => self
-                            .state
-                            .lock()
-                            .add_orphans((row.listener, row.address), id),
-                        Err(StoreError::Corrupt { .. }) => {
-                            self.quarantine(key, value);
-                            continue;
-                        }
-                        Err(error) => return Err(error),
+                let has_link = self.state.lock().ids.contains(&id);
+                match rows::decode_row::<MessageRow>(&key, &value) {
+                    Err(StoreError::Undecodable { .. }) => drop(self.report_undecodable(&key)),
+                    _ if has_link => {}
+                    Ok(row) => self
+                        .state
+                        .lock()
+                        .add_orphans((row.listener, row.address), id),
+                    Err(_) => {
+                        self.quarantine(key, value);
+                        continue;
                     }
                 }
                 self.storage.add_to_totals(&key, value.len() as u64);
             }
         }
+    }
+
+    fn report_undecodable(&self, key: &[u8]) -> StoreError {
+        let store = &self.storage.store;
+        store.report_undecodable("durable AMQP links", key)
     }
 
     fn quarantine(&self, key: Bytes, value: Bytes) {
@@ -343,10 +356,10 @@ impl TerminusRegistry {
                             subject,
                             attempts,
                         }),
-                        None => self.quarantine(key, value),
+                        None => return Err(self.report_undecodable(&key)),
                     }
                 }
-                (_, Err(error @ StoreError::Version { .. })) => return Err(error),
+                (_, Err(error @ StoreError::Undecodable { .. })) => return Err(error),
                 _ => self.quarantine(key, value),
             }
         }

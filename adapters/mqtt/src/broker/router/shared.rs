@@ -47,8 +47,14 @@ pub(crate) struct ShareSettings {
 pub(crate) struct StoredQueues(HashMap<StoredKey, Vec<(u64, Arc<Message>)>>);
 
 impl StoredQueues {
-    /// Keeps new queues from using the sequence numbers of `queues`.
-    pub(crate) fn new(queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>) -> Self {
+    /// Keeps new queues from using the sequence numbers of `queues`, and those up to `reserved`.
+    pub(crate) fn new(
+        queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
+        reserved: Option<u64>,
+    ) -> Self {
+        if let Some(seq) = reserved {
+            queue::reserve_seq(seq);
+        }
         (queues.values().flatten()).for_each(|(seq, _)| queue::reserve_seq(*seq));
         Self(queues)
     }

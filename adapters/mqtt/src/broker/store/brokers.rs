@@ -16,6 +16,7 @@ use weida_engine::store::key_hash;
 use super::keys;
 use super::load::{BROKER_PRINCIPAL_PREFIX, StoredSession};
 use super::rows::{FilterRow, SessionRow, encode_row};
+use super::undecodable::UndecodableSessions;
 use super::writer::{AwaitedBy, StoreWriter};
 use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{Journal, JournalToken, Persister};
@@ -29,6 +30,12 @@ pub(crate) struct StoredBroker {
 }
 
 impl StoredBroker {
+    /// Returns whether any of the stored sessions has undecodable rows.
+    pub(crate) fn has_any(&self, undecodable: &UndecodableSessions) -> bool {
+        let mut sessions = self.sessions.iter();
+        sessions.any(|session| undecodable.contains(|| session.key))
+    }
+
     /// Returns the handle to a session's rows, and its stored state if there is any.
     pub(crate) fn session(
         &mut self,
@@ -60,6 +67,11 @@ impl BrokerRows {
             broker: broker.into(),
             client_id: client_id.into(),
         }
+    }
+
+    /// Returns whether the session has undecodable rows.
+    pub(crate) fn is_among(&self, undecodable: &UndecodableSessions) -> bool {
+        undecodable.contains(|| self.key)
     }
 
     /// Returns the persister for the session's messages.

@@ -103,7 +103,7 @@ pub(super) fn probe() -> Bytes {
     Table::Meta.join(&[b"mqtt-probe"])
 }
 
-/// Returns the key under which an unreadable row is quarantined.
+/// Returns the key under which a damaged row is quarantined.
 #[must_use]
 pub fn quarantined(key: &[u8]) -> Bytes {
     Table::Quarantine.join(&[key])

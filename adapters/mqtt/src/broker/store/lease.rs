@@ -19,6 +19,7 @@ use weida_engine::{ComponentContext, StoreError};
 use super::batch::BodyRefCounts;
 use super::brokers::StoredBroker;
 use super::load::{LoadedState, LoadedStore, broker_of};
+use super::undecodable::UndecodableSessions;
 use super::writer::StoreWriter;
 
 /// How long a component waits for its predecessor to shut down.
@@ -131,6 +132,8 @@ async fn lease<T>(
         .get_or_try_init(load)
         .await
         .map_err(unreadable)?;
+    cx.shared::<UndecodableSessions>()
+        .set(&initial.lock().loaded.undecodable);
     let (is_first, semaphore) = {
         let mut owners = registry.owners.lock();
         let is_first = !owners.contains_key(&owner);

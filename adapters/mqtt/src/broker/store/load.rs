@@ -1,5 +1,4 @@
-//! Loads the MQTT state from the store. Unreadable rows are quarantined and do not affect other
-//! rows.
+//! Loads the MQTT state from the store. Damaged rows are quarantined and do not affect other rows.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -20,6 +19,7 @@ use super::rows::{
     FilterRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow, decode_row,
     encode_row,
 };
+use super::undecodable::Undecodable;
 use super::writer::StoreWriter;
 use crate::broker::session::message::{ContentLocation, Message};
 use crate::broker::session::stored_key::{QueueId, StoredKey};
@@ -57,6 +57,7 @@ pub(crate) struct LoadedState {
     pub(crate) shared_queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
     /// Retained messages by the hash of their listener group.
     pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
+    pub(crate) undecodable: Undecodable,
 }
 
 /// The stored queues whose session row is lost, shared by all listeners.
@@ -129,7 +130,7 @@ impl LoadedStore {
     ///
     /// # Errors
     ///
-    /// Returns [`StoreError`] if the store cannot be read or has a row of an unknown version.
+    /// Returns [`StoreError`] if the store cannot be read.
     pub(super) async fn load(store: Arc<dyn Store>, clock: StoreClock) -> Result<Self, StoreError> {
         Self::read(store, clock, true).await
     }
@@ -153,6 +154,7 @@ impl LoadedStore {
             batch: Batch::new(),
             missing_spares: Vec::new(),
             quarantined: 0,
+            undecodable: Undecodable::default(),
         };
         // Clients that were connected during a crash have no disconnect time.
         let mut sessions = scanner.sessions(clock.stopped_at()).await?;
@@ -168,6 +170,12 @@ impl LoadedStore {
             let mut range = table.all();
             while let Some(rows) = scanner.page::<QueueRow<'static>>(&mut range).await? {
                 for (key, row) in rows {
+                    if let QueueBody::Shared(id) = row.body
+                        && scanner.undecodable.bodies.contains(&id)
+                    {
+                        scanner.undecodable.add(scanner.store, &key);
+                        continue;
+                    }
                     let known = copies.add(scanner.store, &mut sessions, table, &key, row);
                     if !known.await? {
                         scanner.batch.push(Write::Delete(key));
@@ -177,15 +185,26 @@ impl LoadedStore {
         }
         let CopyLoader {
             contents,
-            bodies,
+            mut bodies,
             shared_queues,
             ownerless,
             ..
         } = copies;
+        keep_undecodable_copies(&scanner.undecodable, &mut sessions);
+        // A reference that is never released keeps a message, and its ID from being used again.
+        for id in &scanner.undecodable.bodies {
+            bodies.add_loaded(*id);
+        }
+        if scanner.undecodable.hides_references() {
+            for id in contents.keys() {
+                bodies.add_loaded(*id);
+            }
+        }
         for id in contents.keys().filter(|id| !bodies.is_referenced(**id)) {
             scanner.batch.push(Write::Delete(keys::body(*id)));
         }
         let retained = scanner.retained(&clock).await?;
+        let undecodable = scanner.undecodable.clone();
         if deletes_orphans {
             scanner.write_cleanup().await?;
         }
@@ -207,8 +226,32 @@ impl LoadedStore {
                 ownerless,
                 shared_queues,
                 retained,
+                undecodable,
             },
         })
+    }
+}
+
+/// Gives the undecodable copies their places in the queues, so that no new copy gets their keys.
+fn keep_undecodable_copies(
+    undecodable: &Undecodable,
+    sessions: &mut BTreeMap<StoredKey, StoredSession>,
+) {
+    for &(owner, seq) in &undecodable.copies {
+        let Some(session) = sessions.get_mut(&owner) else {
+            continue;
+        };
+        let copy = StoredCopy {
+            seq,
+            cost: 0,
+            content: ContentLocation::Inline,
+            expires_at: None,
+            provisional_expiry: None,
+            has_timeout: false,
+            retained: None,
+        };
+        let position = session.paged_out.partition_point(|other| other.seq < seq);
+        session.paged_out.insert(position, copy);
     }
 }
 
@@ -218,6 +261,7 @@ struct StoreScanner<'a> {
     batch: Batch,
     missing_spares: Vec<(Bytes, Bytes)>,
     quarantined: usize,
+    undecodable: Undecodable,
 }
 
 impl StoreScanner<'_> {
@@ -243,7 +287,7 @@ impl StoreScanner<'_> {
                     self.batch.push(Write::Put(keys::quarantined(&key), record));
                     self.batch.push(Write::Delete(key));
                 }
-                Err(error) => return Err(error),
+                Err(_) => self.undecodable.add(self.store, &key),
             }
         }
         Ok(Some(found))
@@ -282,9 +326,16 @@ impl StoreScanner<'_> {
                 if Table::of(&key) != Some(table) {
                     continue;
                 }
-                let Ok(row) = decode_row(&key, &record) else {
-                    self.batch.push(Write::Delete(spare));
-                    continue;
+                let row = match decode_row(&key, &record) {
+                    Ok(row) => row,
+                    Err(StoreError::Undecodable { .. }) => {
+                        self.undecodable.add(self.store, &spare);
+                        continue;
+                    }
+                    Err(_) => {
+                        self.batch.push(Write::Delete(spare));
+                        continue;
+                    }
                 };
                 rows.entry(key.clone()).or_insert_with(|| {
                     self.batch.push(Write::Put(key.clone(), record));
@@ -413,6 +464,7 @@ impl StoreScanner<'_> {
         batches.extend(spares);
         batches.retain(|batch| !batch.is_empty());
         for batch in batches {
+            let batch = self.undecodable.exclude_from(batch);
             match async { self.store.batch(batch).await?.await }.await {
                 // The sessions must drain first. A later start cleans up.
                 Err(error) if error.is_refusal() => break,

@@ -29,7 +29,7 @@ pub fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
 /// Decodes the value of a key.
 ///
 /// # Errors
-/// [`StoreError::Corrupt`] or [`StoreError::Version`].
+/// [`StoreError::Corrupt`] or [`StoreError::Undecodable`].
 pub fn decode_row<T: DeserializeOwned>(key: &[u8], record: &[u8]) -> Result<T, StoreError> {
     record::decode(key, VERSION, record)
 }

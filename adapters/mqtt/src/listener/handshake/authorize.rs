@@ -22,6 +22,8 @@ use crate::broker::session::{
     AcquireError, CommitWaiter, Cost, DisconnectPolicy, JournalToken, Session, SessionGuard,
     SessionRequest, StoreHealth,
 };
+use crate::broker::store::UndecodableSessions;
+use crate::broker::store::keys::StoredKey;
 use crate::codec::{Connect, ReasonCode, Will};
 use crate::metrics::RejectionCause;
 
@@ -90,8 +92,12 @@ impl Handshake<'_> {
                 "will ignored: the ACL does not allow its topic"
             );
         }
-        server.claim_ownerless_queue(&login);
         let key = server.session_key(&login);
+        let undecodable = server.cx.shared::<UndecodableSessions>();
+        if undecodable.contains(|| StoredKey::of(&key)) {
+            return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
+        }
+        server.claim_ownerless_queue(&login);
         let table_key = server.table_key(&key);
         let old_will = server.sessions.charged_will_bytes(&table_key);
         let is_new = old_will.is_none();

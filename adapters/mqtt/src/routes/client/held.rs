@@ -110,24 +110,27 @@ pub(crate) struct HeldValuesRow {
 }
 
 impl HeldValuesRow {
-    /// Takes the row of a session out of the store. If that fails, it counts as empty.
+    /// Takes the row of a session out of the store. If that fails, it counts as empty. An
+    /// undecodable row stays, and no handle is returned for replacing it.
     pub(crate) async fn load(
         store: Arc<dyn Store>,
         broker: &str,
         client_id: &str,
-    ) -> (Self, HeldValues) {
+    ) -> (Option<Self>, HeldValues) {
         let hash = key_hash(&[broker.as_bytes(), client_id.as_bytes()]);
         let key = Table::Forwarded.join(&[&hash]);
-        let mut row = store.get(key.clone()).await.ok().flatten();
-        if row.is_some() {
+        let mut values = HeldValues::default();
+        if let Ok(Some(row)) = store.get(key.clone()).await {
+            let decoded = store.decode("forwarded retained values", &key, VERSION, &row);
+            if matches!(decoded, Err(StoreError::Undecodable { .. })) {
+                return (None, values);
+            }
             // A full store can delay the commit. The broker connection must not wait for it.
-            let deleted = store.delete(key.clone()).await;
-            if deleted.is_err() {
-                row = None;
+            if store.delete(key.clone()).await.is_ok() {
+                values = decoded.unwrap_or_default();
             }
         }
-        let values = row.and_then(|row| record::decode(&key, VERSION, &row).ok());
-        (Self { store, key }, values.unwrap_or_default())
+        (Some(Self { store, key }), values)
     }
 
     pub(crate) async fn save(self, mut values: HeldValues) {

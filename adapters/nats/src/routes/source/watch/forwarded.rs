@@ -111,7 +111,9 @@ impl ForwardedKeys {
             };
             range = range.after(last);
             let decode = |(row, value): &(Bytes, Bytes)| {
-                record::decode::<Box<str>>(row, VERSION, value).ok()
+                store
+                    .decode::<Box<str>>("forwarded bucket keys", row, VERSION, value)
+                    .ok()
             };
             self.keys.extend(rows.iter().filter_map(decode));
         }
