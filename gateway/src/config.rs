@@ -11,6 +11,7 @@ mod acl;
 mod admin;
 #[cfg(feature = "cluster")]
 mod cluster_table;
+mod data_dir;
 mod instances;
 mod last_run;
 mod limits;
@@ -40,6 +41,7 @@ pub(crate) use self::admin::IMAGE_VARIABLE;
 pub use self::admin::{AdminConfig, AdminSocket};
 #[cfg(feature = "cluster")]
 pub use self::cluster_table::{ClusterConfig, HostPort};
+pub(crate) use self::data_dir::state_directory;
 pub(crate) use self::last_run::UnchangedTables;
 pub use self::limits::{MemoryLimits, check_series, summary};
 pub(crate) use self::load::load_for_reload;
@@ -49,7 +51,6 @@ pub use self::load::{
 };
 pub(crate) use self::machine::{ControlGroup, limiting_group};
 pub(crate) use self::peers::is_peer_name;
-pub(crate) use self::process::state_directory;
 pub use self::process::{COPY_FOLDER, GatewayTable, StoreEngine, StoreSettings, SyncMode};
 pub use self::reference::{
     DefaultKey, KeyDoc, KeyReference, TableReference, default_file, defaults, keys, reference,

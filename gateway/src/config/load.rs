@@ -564,7 +564,7 @@ pub fn admin_location(input: &ConfigInput) -> AdminLocation {
         _ => Err(out),
     };
     // Without a socket in that folder, the command falls back to a port that any copy may have.
-    let has_other_state = process::state_directory(&context)
+    let has_other_state = super::state_directory(&context)
         .is_some_and(|folder| folder == gateway.data_dir)
         && socket.as_ref().is_none_or(|socket| !socket.path.exists());
     let is_overridden = root.section("gateway").value("data_dir").is_override();

@@ -13,10 +13,9 @@ use weida_engine::config::{
 use weida_engine::report;
 use weida_net::check;
 
-use super::admin::IMAGE_VARIABLE;
+use super::data_dir::{DefaultDataDir, default_data_dir};
 use super::machine;
 use super::names::warn_unused;
-use super::service::{SYSTEM_DATA_DIR, is_config_dir};
 
 /// The folder in `data_dir` that holds the local copy of a cluster's store.
 pub const COPY_FOLDER: &str = "cluster-copy";
@@ -33,7 +32,8 @@ pub struct GatewayTable {
     pub name: String,
     /// The folder for the store, the key and the admin socket. The default is `$STATE_DIRECTORY`
     /// if that is set, `/var/lib/weida-gateway` for a file in `/etc/weida-gateway`, and otherwise
-    /// `data` beside the configuration file.
+    /// `data` beside the configuration file. A gateway that has run in that `data` never starts over
+    /// in another folder. If two folders could be meant, it refuses to start.
     #[serde(rename = "data_dir")]
     written_data_dir: Option<FilePath>,
     /// The resolved data directory: the configured `data_dir`, or its default.
@@ -100,31 +100,19 @@ pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) 
         report!(out, error "E011" at section.value("data_dir"),
             "`data_dir` is empty"; help: "write `data_dir = \"data\"`, or remove the key");
     }
-    // A gateway that finds a store beside the configuration must not start over with a new key.
-    let has_own_store = root.resolve_path("data/store").is_dir();
-    let keeps_store_beside_configuration =
-        context.variable(IMAGE_VARIABLE).is_some() && has_own_store;
-    let default = if keeps_store_beside_configuration {
-        None
-    } else if let Some(folder) = state_directory(context) {
-        Some(folder)
-    } else {
-        // A command in a shell lacks the service's `STATE_DIRECTORY`.
-        let is_for_service = !has_own_store || Path::new(SYSTEM_DATA_DIR).join("store").exists();
-        (is_config_dir(&context.folder) && is_for_service).then(|| SYSTEM_DATA_DIR.into())
-    };
-    table.data_dir = match &table.written_data_dir {
-        Some(folder) => folder.to_path_buf(),
-        None => root.resolve_path(default.unwrap_or_else(|| "data".into())),
-    };
+    if let Some(folder) = &table.written_data_dir {
+        table.data_dir = folder.to_path_buf();
+        return table;
+    }
+    let DefaultDataDir { folder, rival } = default_data_dir(root.resolve_path("data"), context);
+    if let Some(rival) = rival {
+        report!(out, error "E009" at section.value("data_dir"),
+            "`gateway.data_dir` is not set, and could be {} or {}", rival.display(), folder.display();
+            help: "set it to the folder that has this gateway's key and messages, or move `data` \
+                   away from the configuration if it is no longer used");
+    }
+    table.data_dir = folder;
     table
-}
-
-/// Returns the folder that systemd or the container image provides for state.
-pub(crate) fn state_directory(context: &Context) -> Option<PathBuf> {
-    // systemd separates several state directories with colons.
-    let folders = context.variable("STATE_DIRECTORY")?;
-    folders.split(':').next().map(PathBuf::from)
 }
 
 /// The key that identifies this gateway to weida peers, and the peers that the gateway trusts.

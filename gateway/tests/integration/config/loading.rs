@@ -125,21 +125,40 @@ fn data_folder_defaults_to_the_state_directory_or_is_beside_the_file() {
 }
 
 #[test]
-fn image_keeps_using_a_store_beside_the_configuration() {
-    let folder = tempfile::tempdir().unwrap();
-    let data_dir = |image: &str| {
-        let mut input = input(folder.path().join("gateway.toml"));
-        input.environment = vec![
-            ("STATE_DIRECTORY".into(), "/volume".into()),
-            ("WEIDA_GATEWAY_IMAGE".into(), image.into()),
-        ];
-        let text = "[[broker]]\nname = 'a'\nurl = 'nats://localhost'\n";
-        load_text(&input, text.into()).unwrap().0.gateway.data_dir
-    };
-    assert_eq!(data_dir("image").to_str(), Some("/volume"));
-    std::fs::create_dir_all(folder.path().join("data/store")).unwrap();
-    assert_eq!(data_dir("image"), folder.path().join("data"));
-    assert_eq!(data_dir("").to_str(), Some("/volume"));
+fn gateway_never_starts_over_beside_its_own_state() {
+    const ID: &str = "gateway.id";
+    // The files in `data` and in `volume`, and the choices in the image and under systemd.
+    for (beside, provided, expected) in [
+        ("store/unrelated", "lock", [Some("volume"), Some("volume")]),
+        ("lock", ID, [Some("volume"), Some("volume")]),
+        (ID, "lock", [Some("data"), None]),
+        ("store/index-a", "lock", [Some("data"), None]),
+        (ID, ID, [None, Some("volume")]),
+    ] {
+        let folder = tempfile::tempdir().unwrap();
+        let path = |name: &str| folder.path().join(name);
+        for file in [path("data").join(beside), path("volume").join(provided)] {
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, "").unwrap();
+        }
+        for (image, expected) in ["image", ""].into_iter().zip(expected) {
+            let mut input = input(path("gateway.toml"));
+            let volume = path("volume").display().to_string();
+            input.environment = vec![
+                ("STATE_DIRECTORY".into(), volume.as_str().into()),
+                ("WEIDA_GATEWAY_IMAGE".into(), image.into()),
+            ];
+            let text = "[[broker]]\nname = 'a'\nurl = 'nats://localhost'\n";
+            match load_text(&input, text.into()) {
+                Ok((config, _)) => assert_eq!(Some(config.gateway.data_dir), expected.map(path)),
+                Err(errors) => {
+                    let errors = format!("{errors:?}");
+                    let both = format!("{} or {volume}", path("data").display());
+                    assert!(expected.is_none() && errors.contains(&both), "{errors}");
+                }
+            }
+        }
+    }
 }
 
 #[test]

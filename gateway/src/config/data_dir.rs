@@ -1,0 +1,94 @@
+//! Chooses the default of `gateway.data_dir`, so that a gateway never starts over beside its state.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use weida_engine::config::Context;
+
+use super::admin::IMAGE_VARIABLE;
+use super::service::{SYSTEM_DATA_DIR, is_config_dir};
+
+/// The files that show that a gateway has run in a folder. The store may be on another disk, and an
+/// operator may have deleted the ID.
+const STATE_FILES: [&str; 2] = ["gateway.id", "store/index-a"];
+
+/// The default data folder.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct DefaultDataDir {
+    pub(super) folder: PathBuf,
+    /// Another folder that could be meant. The gateway must then not start.
+    pub(super) rival: Option<PathBuf>,
+}
+
+/// The folder that the gateway's surroundings provide for state.
+#[derive(Debug)]
+enum Provided {
+    /// The folder of the package or the image, which the operator has not chosen.
+    Conventional(PathBuf),
+    /// The folder that a service manager has named for this process.
+    Named(PathBuf),
+}
+
+/// Returns the folder that systemd or the container image provides for state.
+pub(crate) fn state_directory(context: &Context) -> Option<PathBuf> {
+    // systemd separates several state directories with colons.
+    let folders = context.variable("STATE_DIRECTORY")?;
+    folders.split(':').next().map(PathBuf::from)
+}
+
+/// Chooses between `beside`, which is `data` beside the configuration, and a provided folder.
+pub(super) fn default_data_dir(beside: PathBuf, context: &Context) -> DefaultDataDir {
+    let provided = match state_directory(context).map(|folder| context.folder.join(folder)) {
+        Some(folder) if context.variable(IMAGE_VARIABLE).is_some() => {
+            Some(Provided::Conventional(folder))
+        }
+        Some(folder) => Some(Provided::Named(folder)),
+        // A command in a shell lacks the service's `STATE_DIRECTORY`.
+        None if is_config_dir(&context.folder) => {
+            Some(Provided::Conventional(SYSTEM_DATA_DIR.into()))
+        }
+        None => None,
+    };
+    choose(beside, provided)
+}
+
+fn choose(beside: PathBuf, provided: Option<Provided>) -> DefaultDataDir {
+    let only = |folder| DefaultDataDir {
+        folder,
+        rival: None,
+    };
+    let Some(provided) = provided else {
+        return only(beside);
+    };
+    match provided {
+        Provided::Conventional(folder) | Provided::Named(folder)
+            if !may_have_state(&beside) || is_same_folder(&folder, &beside) =>
+        {
+            only(folder)
+        }
+        Provided::Conventional(folder) if !has_state(&folder) => only(beside),
+        Provided::Named(folder) if has_state(&folder) => only(folder),
+        Provided::Conventional(folder) | Provided::Named(folder) => DefaultDataDir {
+            folder,
+            rival: Some(beside),
+        },
+    }
+}
+
+fn has_state(folder: &Path) -> bool {
+    STATE_FILES.iter().any(|file| folder.join(file).exists())
+}
+
+/// Also counts a folder that is private to another user, such as root who ran the gateway by hand.
+fn may_have_state(folder: &Path) -> bool {
+    let id = folder.join(STATE_FILES[0]).try_exists();
+    let is_private = id.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    has_state(folder) || (is_private && folder.is_dir())
+}
+
+/// Returns whether a link or a mount shows one folder at both paths.
+fn is_same_folder(first: &Path, second: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+    let identity = |path: &Path| path.metadata().ok().map(|meta| (meta.dev(), meta.ino()));
+    identity(first).is_some_and(|own| Some(own) == identity(second))
+}
