@@ -234,6 +234,37 @@ async fn damaged_row_is_quarantined_and_the_others_are_delivered() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_message_passes_an_undecodable_row_which_stays() {
+    let disk = FaultyStore::new();
+    let store = disk.store();
+    let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);
+    assert_eq!(route.send("t", 1..=3).await, 0);
+    drop(route);
+    let spool = weida_engine::store::Table::Spool.all();
+    let (key, original) = store.scan(spool, 1).await.unwrap().remove(0);
+    let undecodable = weida_engine::store::record::seal(&key, vec![original[0], 0xff]);
+    store
+        .put(key.clone(), undecodable)
+        .await
+        .unwrap()
+        .await
+        .unwrap();
+
+    let persistence = open_persistence(&disk).await;
+    let mut route = TestRoute::new(&persistence, "r", SPILL);
+    assert!(route.complete_all(Outcome::Receipt).await.is_empty());
+    let mut other = TestRoute::new(&persistence, "other", SPILL);
+    assert_eq!(other.send("t", 4..=5).await, 0);
+    assert_eq!(other.complete_all(Outcome::Receipt).await, [4, 5]);
+    assert_eq!((disk.rows(b'P').await, disk.rows(b'X').await), (3, 0));
+    drop((route, other, persistence));
+
+    store.put(key, original).await.unwrap().await.unwrap();
+    let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);
+    assert_eq!(route.complete_all(Outcome::Receipt).await, [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_disk_delays_acknowledgements_until_it_has_space() {
     let disk = FaultyStore::new();
     let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);

@@ -354,6 +354,8 @@ impl<'a> MessageRow<'a> {
 
 #[cfg(test)]
 mod tests {
+    mod released;
+
     use tokio::time::Instant;
     use weida_engine::HeaderType;
     use weida_engine::access::auth::Identity;

@@ -197,6 +197,29 @@ mod tests {
     use super::*;
     use crate::stream::{EventOffset, StreamMessage};
 
+    #[tokio::test]
+    async fn undecodable_position_gets_no_writer_but_a_damaged_one_does() {
+        use weida_engine::message::names::WEIDA;
+        use weida_engine::{MemoryRouteTable, Template};
+
+        let cx = MemoryRouteTable::new().context();
+        let url = crate::URLS.parse("amqp://localhost").unwrap();
+        let broker = crate::Broker::<()>::new("rabbit", url);
+        let route = Route::new("r".into(), Template::identity(&WEIDA));
+        for is_intact in [true, false] {
+            let positions = PositionStore::new(&cx, &broker, &route, "log");
+            let key = positions.key.clone();
+            let row = if is_intact {
+                record::encode(&key, VERSION, "another type")
+            } else {
+                Bytes::new()
+            };
+            positions.store.put(key, row).await.unwrap().await.unwrap();
+            let mut stream = StreamPosition::new(route.name.clone(), None);
+            assert_eq!(positions.restore(&mut stream).await.is_none(), is_intact);
+        }
+    }
+
     #[test]
     fn positions_of_version_0_2_0_are_read() {
         let message = |event| StreamMessage {

@@ -22,9 +22,9 @@ use tokio::time::{sleep, timeout};
 use weida_engine::store::{Batch, KeyRange, Table, record};
 use weida_engine::{Store, StoreError};
 
+use self::alarms::PastAlarms;
 pub(super) use self::alarms::Raise;
 pub use self::alarms::RaisedAlarm;
-use self::alarms::PastAlarms;
 use self::starts::{MAX_STARTS, StartRecord};
 pub(crate) use self::starts::{NewFolder, Stop};
 pub use self::starts::{PreviousRun, StartInfo};
