@@ -234,7 +234,7 @@ drop_causes! {
     Expired = "expired",
     /// The route's last allowed attempt failed.
     AttemptsExhausted = "attempts_exhausted",
-    /// The message has passed this gateway before, or has passed too many gateways.
+    /// The message has passed its route before, or has passed too many routes.
     Loop = "loop",
     /// A fan-out had no subscribers.
     NoSubscriber = "no_subscriber",

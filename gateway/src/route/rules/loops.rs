@@ -23,14 +23,17 @@
 //! again. Its marks get the origin [`HOP_ONLY`], so that they match no route of any gateway.
 //!
 //! A [`Resent`] value is the exception to the echo rule: its origin may have lost it.
+//!
+//! A message that an operator moves back into a queue or stream cannot be told from a loop. So a
+//! second pass from there is dead-lettered, unless a two-way bridge explains it.
 
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
-use weida_engine::adapter::{LoopKind, Place, RouteStats, Subscriptions};
+use weida_engine::adapter::{Flow, LoopKind, Place, RouteStats, Subscriptions};
 use weida_engine::{
     DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, Resent, ReservedNames, Route,
-    RouteId, Topic, TopicMapping, TopicSyntax, Via,
+    RouteId, SourceKind, Topic, TopicMapping, TopicSyntax, Via,
 };
 
 use super::place::{EndPlaces, PlaceMark, name_hash};
@@ -41,6 +44,10 @@ use crate::config::{RouteConfig, graph};
 const ORIGIN_MASK: u64 = 0x00ff_ffff;
 /// The origin in a mark that counts only as a hop. No topic has this hash.
 const HOP_ONLY: u64 = ORIGIN_MASK;
+
+const SECOND_PASS: &str = "the message has already passed this route";
+const REPLAY_SECOND_PASS: &str = "If it was moved back on purpose, replay the dead letter. \
+    Otherwise, change the routes or the broker's bindings that return it.";
 
 const fn is_hop_only(mark: GatewayId) -> bool {
     u64::from_be_bytes(mark.0) & ORIGIN_MASK == HOP_ONLY
@@ -85,9 +92,11 @@ impl RouteMark {
     /// Prepares a new attempt. This also removes the hops of earlier passes, with which a dead letter
     /// would exceed the hop limit again.
     fn remove(self, via: &mut Via) {
-        // The place at which the route would have written the message.
-        if self.origin(via).is_some() {
-            PlaceMark::take(via);
+        let marks = via.as_slice();
+        // The later marks are those of the place at which the route would have written the message,
+        // or of the routes that it has to pass again.
+        if let Some(last) = marks.iter().rposition(|mark| self.matches_mark(*mark)) {
+            *via = Via::from_received(marks[..last].iter().copied());
         }
         via.retain(|mark| !self.matches_mark(mark) && !is_hop_only(mark));
     }
@@ -118,6 +127,13 @@ pub(super) struct LoopGuard {
     records_origin: bool,
     /// Whether another route runs in the opposite direction.
     is_two_way: bool,
+    /// Whether the source is a queue or a stream. Behind a path, a message can say so too.
+    is_from_queue: bool,
+    /// `None` unless a route reads this route's messages at their destination, and a route leads
+    /// back from there.
+    bridge: Option<Bridge>,
+    /// Whether another route forwards this route's dead letters.
+    has_dead_letter_route: bool,
     /// The header that names the exchange to which a message was published.
     exchange_header: Option<&'static str>,
     /// The exchange that this route publishes to; empty for other destinations.
@@ -170,6 +186,11 @@ impl LoopGuard {
             has_readers: config.sink.has_readers(),
             records_origin,
             is_two_way: config.is_two_way,
+            is_from_queue: config.source.origin.flow == Flow::Queue,
+            bridge: Bridge::new(config, all, gateway_id),
+            has_dead_letter_route: all
+                .iter()
+                .any(|other| other.dead_letters_of.as_ref() == Some(&config.route.id)),
             exchange_header: match config.source.place {
                 Place::Exchange { header, .. } => Some(header),
                 _ => None,
@@ -199,6 +220,7 @@ impl LoopGuard {
             self.mark_dead_letter(failed_route, route, envelope);
             return Ok(());
         }
+        let has_place = PlaceMark::of(&envelope.via).is_some();
         self.check_place(envelope);
         let is_resent = !envelope.via.is_empty() && Resent::of(envelope).is_some();
         if is_resent && envelope.peer.is_none() {
@@ -216,9 +238,13 @@ impl LoopGuard {
                 .origins(&envelope.via)
                 .all(|other| other != origin);
         if has_passed && !is_derived {
+            if self.may_have_been_moved_back(envelope, has_place) {
+                self.stats.record_loop(LoopKind::Via);
+                let reason = Reason::advised(SECOND_PASS, REPLAY_SECOND_PASS);
+                return Err((Outcome::Dropped(DropCause::Loop), reason));
+            }
             self.record_second_pass(route, envelope);
-            let reason = "the message has already passed this route";
-            return Err((Outcome::Filtered, reason.into()));
+            return Err((Outcome::Filtered, SECOND_PASS.into()));
         }
         if hops > 0
             && !is_derived
@@ -235,6 +261,19 @@ impl LoopGuard {
             return Err((Outcome::Dropped(DropCause::Loop), reason.into()));
         }
         Ok(())
+    }
+
+    /// Returns whether a message with this route's mark comes from a queue or stream, and the
+    /// configuration does not explain its return.
+    fn may_have_been_moved_back(&self, envelope: &Envelope, has_place: bool) -> bool {
+        let is_from_queue = self.is_from_queue
+            || matches!(envelope.source_kind, SourceKind::Queue | SourceKind::Log);
+        // The route has read its own dead letter, which would return for ever. See `mark_place`.
+        let is_own_dead_letter =
+            self.has_dead_letter_route && !has_place && self.mark.is_last(&envelope.via);
+        let bridge = self.bridge.as_ref();
+        let is_echo = bridge.is_some_and(|bridge| bridge.may_have_returned(&envelope.via));
+        is_from_queue && !is_own_dead_letter && !is_echo && Resent::of(envelope).is_none()
     }
 
     /// Counts a message that has this route's mark, and logs it unless bridges explain its return.
@@ -384,6 +423,42 @@ impl LoopGuard {
 /// sink rejects such a message.
 fn destination_name(route: &Route, envelope: &Envelope) -> Option<String> {
     route.destination_name(envelope, &ReservedNames::NONE).ok()
+}
+
+/// The two-way bridge of which a route is one direction.
+#[derive(Debug)]
+struct Bridge {
+    /// The route itself, and the other routes of this gateway that do not write to its source.
+    onward: Vec<RouteMark>,
+}
+
+impl Bridge {
+    fn new(config: &RouteConfig, all: &[RouteConfig], gateway_id: GatewayId) -> Option<Self> {
+        if !config.is_two_way {
+            return None;
+        }
+        let is_read = |exit: &RouteConfig| {
+            let prefixes = exit.route.destination_prefixes();
+            let reads = |reader| DownstreamRoute::new(reader, exit, &[], &prefixes, gateway_id);
+            // Behind a peer, this gateway's own route would filter the echo before it is written.
+            !exit.is_to_peer() && !exit.sink.has_readers() && all.iter().find_map(reads).is_some()
+        };
+        if !is_read(config) && !graph::downstream(config, all).into_iter().any(is_read) {
+            return None;
+        }
+        let onward = all.iter().filter(|other| {
+            other.route.id == config.route.id || !other.sink.node.is_same_node(&config.source.node)
+        });
+        let onward = onward.map(|other| RouteMark::new(gateway_id, &other.route.id));
+        Some(Self {
+            onward: onward.collect(),
+        })
+    }
+
+    /// Returns whether the last route that a message has passed may have written it to the source.
+    fn may_have_returned(&self, via: &Via) -> bool {
+        !self.onward.iter().any(|mark| mark.is_last(via))
+    }
 }
 
 /// A route (the reader) whose source is the broker or listener that another route (the writer)

@@ -167,6 +167,66 @@ fn entering_a_route_twice_is_filtered_under_the_topic_that_was_written() {
     assert!(!RouteSet::with_id(2, &[A_TO_B]).is_filtered("ab", "plant/7", &via));
 }
 
+const LOOP: Result<Via, Outcome> = Err(Outcome::Dropped(DropCause::Loop));
+
+#[test]
+fn message_that_is_moved_back_into_a_queue_or_stream_is_dead_lettered() {
+    let queue = "broker = 'rabbit', queue = 'orders'";
+    let central = "broker = 'rabbit2', queue = 'orders'";
+    let returns = [
+        "returns",
+        "broker = 'rabbit2', queue = 'returns'",
+        "broker = 'rabbit', queue = 'returns'",
+        "",
+    ];
+    let stream = "broker = 'nats', stream = 'IN', consumer = 'gateway'";
+    for (from, to) in [
+        (queue, central),
+        (stream, "broker = 'nats2'"),
+        ("broker = 'bus', queue = 'orders'", central),
+        (
+            "broker = 'kafka', topic = 'orders'",
+            "broker = 'kafka', topic = 'orders'",
+        ),
+    ] {
+        let gateway = RouteSet::new(&[["out", from, to, ""], returns]);
+        let read: ReadAt = (from, "orders", &[("kafka.topic", "orders")]);
+        let via = gateway.pass_at("out", read, &Via::new()).unwrap();
+        assert_eq!(gateway.pass_at("out", read, &via), LOOP, "{from}");
+    }
+
+    // The message has passed a further route, and its new attempt must pass that too.
+    let gateway = RouteSet::new(&[
+        ["out", queue, central, "dead_letter.to = { broker = 'c' }"],
+        ["on", central, "broker = 'bus', queue = 'orders'", ""],
+        returns,
+    ]);
+    let via = gateway.pass("on", "orders", &gateway.publish("out", "orders"));
+    let mut envelope = gateway.receive("out", "orders", &via.unwrap());
+    assert_eq!(gateway.apply("out", &mut envelope).err(), LOOP.err());
+    gateway.apply("out.dead", &mut envelope).unwrap();
+    let via = gateway.pass("out", "orders", &envelope.via).unwrap();
+    assert!(gateway.pass("on", "orders", &via).is_ok());
+}
+
+#[test]
+fn queues_filter_the_echo_of_a_bridge_and_their_own_dead_letters() {
+    let near = "broker = 'rabbit', queue = 'q'";
+    let far = "broker = 'rabbit2', queue = 'q'";
+    let routes = [["out", near, far, ""], ["back", far, near, ""]];
+    let one = RouteSet::new(&routes);
+    let via = one.publish("out", "q");
+    assert!(one.is_filtered("back", "q", &via));
+    let via = RouteSet::with_id(2, &routes).pass("back", "q", &via);
+    assert!(one.is_filtered("out", "q", &via.unwrap()));
+
+    let keys = "dead_letter.to = { broker = 'nats', subject = 'in.dead', expect_stream = 'IN' }";
+    let stream = "broker = 'nats', stream = 'IN', consumer = 'gateway', subject = 'in.>'";
+    let gateway = RouteSet::new(&[["out", stream, "broker = 'b'", keys]]);
+    let dead_letter = gateway.pass("out.dead", "in.x", &gateway.publish("out", "in.x"));
+    assert!(gateway.is_filtered("out", "in.dead", &dead_letter.unwrap()));
+}
+
 #[test]
 fn exceeding_the_hop_limit_is_rejected() {
     let gateway = RouteSet::new(&[A_TO_B]);
