@@ -10,7 +10,7 @@ use weida_engine::{
     SourceMode, Topic,
 };
 
-use super::mapping::{PropertyMapper, ReplyTo};
+use super::mapping::{PropertyMapper, ReplyTo, remove_lifted_expiry};
 use super::wildcard::Wildcard;
 use crate::amqp10::codec::{Message, Value};
 use crate::amqp10::state::Delivery;
@@ -156,6 +156,9 @@ impl Intake<'_> {
         let dropped = mapper
             .fill(message, envelope)
             .map_err(|error| (DropCause::HeadersTooLarge, error.to_string()))?;
+        if !is_client {
+            remove_lifted_expiry(message, self.address, envelope);
+        }
         add(self.reserved_headers_removed, dropped.reserved);
         add(self.headers_dropped, dropped.others);
         let size = envelope.payload.len();

@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | `headers` | properties, annotations and footers |
 //! | `body` | body sections |
+//! | `expiry` | the expiry of a broker's dead letters |
 //! | `value_text` | typed values |
 
 mod body;
+mod expiry;
 mod headers;
 mod value_text;
 
@@ -18,6 +20,7 @@ use weida_engine::{
     Reply, RequestFailure, Route, Template, Topic,
 };
 
+pub(crate) use self::expiry::remove_lifted_expiry;
 pub(crate) use self::headers::{PropertyMapper, from_envelope};
 use self::headers::{from_headers, set_text};
 pub(crate) use self::value_text::to_text;

@@ -42,6 +42,8 @@ pub(crate) struct StreamSource {
     is_at_most_once: bool,
     /// `Log` if the stream is known to keep the messages that are acknowledged.
     kind: SourceKind,
+    /// Whether the stream applies `Nats-TTL`. A mirror, or a stream with sources, may only keep it.
+    enforces_ttl: bool,
     /// Makes the message IDs of two consumers of one stream differ.
     id_salt: u64,
     converter: Converter,
@@ -84,6 +86,7 @@ impl StreamSource {
             api_prefix,
             is_at_most_once: route.delivery() == DeliveryClass::AtMostOnce,
             kind: SourceKind::AsPlanned,
+            enforces_ttl: true,
             id_salt: 0,
             converter,
             source,
@@ -174,6 +177,9 @@ impl StreamSource {
                     .convert_delivery(message, &ack_subject, now, metrics);
             converted.envelope.source_mode = SourceMode::Redelivers;
             converted.envelope.source_kind = self.kind;
+            if !self.enforces_ttl {
+                converted.envelope.expires_at = None;
+            }
             if ack_subject.timestamp != 0 {
                 // The ID is the same on every redelivery, so that the destination can deduplicate.
                 converted.envelope.id = MessageId::from_parts(

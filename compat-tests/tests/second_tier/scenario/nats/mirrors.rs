@@ -104,6 +104,36 @@ async fn mirror_converges_across_two_gateways() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn archive_stream_that_keeps_an_expired_message_delivers_it() {
+    let sites = start_with_buckets().await;
+    let near = &sites.near;
+    let config = json!({ "name": "ARCHIVE", "mirror": { "name": "KV_cfg" } });
+    near.api_request("STREAM.CREATE.ARCHIVE", config).await;
+    near.write("expires", "on", Some(("Nats-TTL", "2s"))).await;
+    near.wait_for_keys(&[("expires", "on")]).await;
+    let has_expired = || async {
+        let value = near.read("expires").await;
+        (value.as_deref() != Some("on")).then_some(())
+    };
+    eventually_some(has_expired, TIMEOUT).await.unwrap();
+    let archive = [Route {
+        from: "stream = 'ARCHIVE'",
+        to: "bucket = 'cfg', subject = 'archived'",
+        is_request: false,
+    }];
+    let _gateways = sites.one_gateway(&archive, "").await;
+    let is_stored = || async { (sites.far.message_count("KV_cfg").await > 0).then_some(()) };
+    eventually_some(is_stored, TIMEOUT).await.unwrap();
+    // The first revision is the message, and a later one can only be the marker of its expiry.
+    let request = json!({ "seq": 1 });
+    let first = sites
+        .far
+        .api_request("STREAM.MSG.GET.KV_cfg", request)
+        .await;
+    assert_eq!(first["message"]["data"], "b24=", "{first}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn keys_that_vanish_while_the_gateway_is_down_are_deleted() {
     let sites = start_with_buckets().await;
     let near = &sites.near;

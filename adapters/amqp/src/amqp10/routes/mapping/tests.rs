@@ -109,6 +109,32 @@ fn every_section_round_trips() {
 }
 
 #[test]
+fn expiry_of_a_dead_letter_is_lifted() {
+    const UNTIL: i64 = 1_700_000_000_000;
+    let died = || annotations("x-opt-deaths", Value::Array(Vec::new()));
+    let expired_at = |millis| annotations("x-opt-ACTUAL-EXPIRY", Value::Long(millis));
+    for (address, message_annotations, ttl_millis, expires) in [
+        ("orders", Value::Null, None, true),
+        ("orders", died(), None, false),
+        ("orders", died(), Some(1000), true),
+        ("orders", expired_at(UNTIL + 5), Some(1000), false),
+        ("orders", expired_at(UNTIL - 5), Some(1000), true),
+        ("orders/$deadletterqueue", Value::Null, Some(1000), false),
+    ] {
+        let mut message = all_sections();
+        message.message_annotations = message_annotations;
+        message.header.ttl_millis = ttl_millis;
+        message.properties.absolute_expiry_time = Some(UNTIL);
+        let (mut envelope, _) = convert(&message, true);
+        remove_lifted_expiry(&message, address, &mut envelope);
+        assert_eq!(envelope.expires_at.is_some(), expires, "{message:?}");
+        let sent = build(&envelope);
+        assert_eq!(sent.properties.absolute_expiry_time.is_some(), expires);
+        assert!(expires || sent.header.ttl_millis.is_none());
+    }
+}
+
+#[test]
 fn every_body_kind_round_trips() {
     let value = |value: Value| Section::Value(value.clone(), value.to_bytes().into());
     let sequence = |item| Section::Sequence(Value::List(vec![item]).to_bytes().into());

@@ -497,6 +497,7 @@ impl<'a> ConsumerSession<'a> {
         } else {
             SourceKind::AsPlanned
         };
+        self.consumer.enforces_ttl = info["config"]["allow_msg_ttl"] == true;
         let state = self.state().await?;
         if let Some(jump) = self.consumer.gaps.on_start(&state, &info) {
             self.report_gap(&jump, &info);
