@@ -14,7 +14,7 @@
 //! | `inbox` | received messages that are not acknowledged yet |
 //! | `subscriptions` | SUBSCRIBE and UNSUBSCRIBE |
 //! | `retained` | deduplication of retained messages that the broker resends |
-//! | `echo` | detection of our own messages on MQTT 3.1.1 |
+//! | `echo`, `echo_probe` | detection of our own messages on MQTT 3.1.1 |
 //! | `reload` | configuration changes of a running client |
 //! | `probe` | connection test |
 
@@ -25,6 +25,7 @@ mod connector;
 mod dial;
 mod dialect;
 mod echo;
+mod echo_probe;
 mod filters;
 mod handshake;
 mod inbox;

@@ -7,8 +7,10 @@
 //! State that outlives the connection is borrowed from [`ClientSession`].
 
 mod backlog;
+mod echo_test;
 mod inbound;
 mod outbound;
+mod reload;
 mod retained_set;
 mod retirement;
 mod timers;
@@ -26,6 +28,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::{info, warn};
 
 use self::backlog::BacklogWatch;
+use self::echo_test::HeldMessages;
 use self::retirement::RetirementWatch;
 use super::close_reason::CloseReason;
 use super::dialect::{Dialect, StateMessage};
@@ -81,6 +84,7 @@ pub(super) struct BrokerDriver<'a, S> {
     handover: Option<BoxFuture<'static, Vec<TopicFilter>>>,
     backlog: BacklogWatch,
     retirement: RetirementWatch,
+    held: Option<HeldMessages>,
     /// The latest time until which resent values wait for the broker's retained set.
     delay_limit: Option<Instant>,
     /// Acknowledgements in sending order. The first one is waiting for a store commit.
@@ -191,6 +195,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             subscriber,
             handover,
             backlog: BacklogWatch::new(may_be_artemis, now),
+            held: None,
             shared_stall: None,
             delay_limit: None,
             deferred_acks: VecDeque::new(),
@@ -244,6 +249,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     /// Encodes the final packets, and returns the stream and the unsent bytes for the caller to
     /// flush and close.
     pub(super) fn into_closing_parts(mut self, close_reason: &CloseReason) -> (S, WriteBuffer) {
+        self.release_held();
         // The last batch that was read may not have reached its routes.
         self.poll_routes(&mut Context::from_waker(Waker::noop()));
         if close_reason.kind == DisconnectKind::Shutdown {
@@ -297,6 +303,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         control: &mut Context<'_>,
     ) -> Result<bool, CloseReason> {
         if !self.stopping && self.stop.as_mut().poll(control).is_ready() {
+            self.release_held();
             self.stopping = true;
             self.leave_shared_subscriptions();
         }
@@ -332,6 +339,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             || self.retry_at.is_some()
             || self.backpressure_at().is_some()
             || self.retained_set_deadline().is_some()
+            || self.echo_test_deadline().is_some()
             || !self.session.endpoints.requests.is_idle();
         !(is_ending || is_subscribing || has_deadline || self.is_paused())
     }
@@ -491,20 +499,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         };
         self.session.metrics.packets_in(packet).add(1);
         match event {
-            ServerEvent::Publish(publish) => {
-                self.on_publish(publish, None);
-                Ok(())
-            }
+            ServerEvent::Publish(publish) => self.on_arrival(publish, None),
             ServerEvent::TooLarge {
                 publish,
                 payload_bytes,
-            } => {
-                self.on_publish(publish, Some(PublishDefect::Skipped(payload_bytes)));
-                Ok(())
-            }
+            } => self.on_arrival(publish, Some(PublishDefect::Skipped(payload_bytes))),
             ServerEvent::Malformed { publish, violation } => {
-                self.on_publish(publish, Some(PublishDefect::Malformed(violation)));
-                Ok(())
+                self.on_arrival(publish, Some(PublishDefect::Malformed(violation)))
             }
             ServerEvent::Duplicate { packet_id, qos } => self.on_repeated(packet_id, qos),
             ServerEvent::Release(packet_id) => {
@@ -536,6 +537,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                 if let Some(rtt) = rtt {
                     self.session.metrics.status.set_rtt(rtt);
                 }
+                // The steps below take every earlier message as seen.
+                self.release_held();
                 self.on_pingresp();
                 self.retirement.on_pingresp();
                 self.end_period();
@@ -551,6 +554,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     }
 
     fn on_suback(&mut self, suback: &Suback) -> Result<(), CloseReason> {
+        if self.on_echo_test_suback(suback)? {
+            return Ok(());
+        }
+        // A retained message means something else after the SUBACK than before it.
+        self.release_held();
         for code in &suback.codes {
             self.session.metrics.suback(*code);
         }

@@ -277,7 +277,7 @@ fn adopt_unused_sessions<D: Dial>(
 }
 
 impl MqttClient {
-    /// Prepares the next configuration, and returns the function that applies it by reconnecting.
+    /// Prepares the next configuration, and returns the function that applies it.
     ///
     /// The `unchanged` routes keep their handles. All others take theirs from `cx`.
     ///

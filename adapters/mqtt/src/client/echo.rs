@@ -6,14 +6,15 @@
 //! stage of a pipeline.
 //!
 //! A broker that accepts the bridge bit should send nothing back, and an identical message is then
-//! another client's. Some accept the bit and still do, which shows after a few messages.
+//! another client's. Some accept the bit and still do, which [`echo_probe`](super::echo_probe)
+//! finds out.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_engine::Via;
+use weida_engine::{GatewayId, Via};
 
 use crate::codec::Publish;
 
@@ -21,10 +22,22 @@ use crate::codec::Publish;
 const MAX_SENT: usize = 65_536;
 /// How long a publish is tracked.
 const WINDOW: Duration = Duration::from_secs(60);
-/// This many publishes must come back within [`PROMPT`] to prove that a broker echoes despite the
-/// bridge bit. They are forwarded, because a duplicate is preferred to a loss.
-const ECHOES_TO_PROVE: u8 = 3;
+/// A message that returns within this time may be going round.
 const PROMPT: Duration = Duration::from_secs(1);
+/// A marker that counts as a hop, and matches no route.
+const HOP: GatewayId = GatewayId([0, 0, 0, 0, 0, 0xff, 0xff, 0xff]);
+
+/// What a message that equals one of our publishes is taken for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recognition {
+    /// That publish. It gets its markers back.
+    Echo,
+    /// It may be either. It is forwarded, but keeps its number of hops if it has returned promptly.
+    /// So a message that goes round ends as a dead letter, at the hop limit.
+    Hops,
+    /// Another client's message.
+    Foreign,
+}
 
 /// Recent publishes on topics that this connection subscribes to.
 #[derive(Debug, Default)]
@@ -34,9 +47,6 @@ pub(super) struct EchoWindow {
     sent: VecDeque<(u64, u64, Instant)>,
     next_seq: u64,
     keep_until: Option<Instant>,
-    is_bridge: bool,
-    /// Publishes that came back promptly, since the last one that did not come back at all.
-    prompt_echoes: u8,
 }
 
 #[derive(Debug)]
@@ -65,8 +75,19 @@ impl EchoWindow {
         self.expected.insert(digest, expected);
     }
 
-    /// Returns the markers of a message that we published. Each publish matches once.
-    pub(super) fn received(&mut self, publish: &Publish, now: Instant) -> Option<Via> {
+    /// Returns whether a message equals a publish that has not come back.
+    pub(super) fn expects(&self, publish: &Publish) -> bool {
+        !self.expected.is_empty() && self.expected.contains_key(&self.digest(publish))
+    }
+
+    /// Returns the markers for a message that equals one of our publishes. Each publish matches
+    /// once.
+    pub(super) fn received(
+        &mut self,
+        publish: &Publish,
+        recognition: Recognition,
+        now: Instant,
+    ) -> Option<Via> {
         self.expire(now);
         if self.expected.is_empty() {
             return None;
@@ -74,21 +95,20 @@ impl EchoWindow {
         let digest = self.digest(publish);
         let expected = self.expected.get_mut(&digest)?;
         expected.copies -= 1;
-        let is_echo = !self.is_bridge || self.prompt_echoes >= ECHOES_TO_PROVE;
-        if !is_echo && now <= expected.last_sent_at + PROMPT {
-            self.prompt_echoes += 1;
-        }
+        let is_prompt = now <= expected.last_sent_at + PROMPT;
         let via = match expected.copies {
             0 => self.expected.remove(&digest)?.via,
             _ => expected.via.clone(),
         };
-        is_echo.then_some(via)
-    }
-
-    /// Starts a new connection, with or without the bridge bit.
-    pub(super) fn connect(&mut self, is_bridge: bool, now: Instant) {
-        self.is_bridge = is_bridge;
-        self.extend(now);
+        match recognition {
+            Recognition::Echo => Some(via),
+            Recognition::Hops if is_prompt => {
+                // The last marker names the place of the publish, and is no hop.
+                let hops = via.len().saturating_sub(1).max(1);
+                Some(Via::from_received(std::iter::repeat_n(HOP, hops)))
+            }
+            Recognition::Hops | Recognition::Foreign => None,
+        }
     }
 
     /// Restarts the window, because echoes may have been waiting at the broker.
@@ -105,7 +125,6 @@ impl EchoWindow {
             let expected = self.expected.get(&digest);
             if expected.is_some_and(|expected| expected.last_seq == seq) {
                 self.expected.remove(&digest);
-                self.prompt_echoes = 0;
             }
         }
     }
@@ -118,6 +137,7 @@ impl EchoWindow {
 
 #[cfg(test)]
 mod tests {
+    use super::Recognition::Echo;
     use super::*;
     use crate::codec::TopicName;
 
@@ -135,29 +155,15 @@ mod tests {
         let now = Instant::now();
         let ours = publish("a", "bc");
         window.sent(&ours, &Via::new(), now);
-        assert!(window.received(&publish("ab", "c"), now).is_none());
-        assert!(window.received(&ours, now).is_some());
-        assert!(window.received(&ours, now).is_none());
+        assert!(window.received(&publish("ab", "c"), Echo, now).is_none());
+        assert!(window.received(&ours, Echo, now).is_some());
+        assert!(window.received(&ours, Echo, now).is_none());
 
         window.sent(&ours, &Via::new(), now);
         window.sent(&ours, &Via::new(), now);
         window.extend(now + WINDOW);
-        assert!(window.received(&ours, now + 2 * WINDOW).is_some());
-        assert!(window.received(&ours, now + 3 * WINDOW).is_none());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn bridge_expects_no_echo_until_the_broker_proves_otherwise() {
-        let mut window = EchoWindow::default();
-        let now = Instant::now();
-        window.connect(true, now);
-        let mut comes_back = |delay| {
-            window.sent(&publish("a", "on"), &Via::new(), now);
-            window.received(&publish("a", "on"), now + delay).is_some()
-        };
-        assert_eq!([2 * PROMPT; 5].map(&mut comes_back), [false; 5]);
-        let prompt = [Duration::ZERO; 4].map(&mut comes_back);
-        assert_eq!(prompt, [false, false, false, true]);
+        assert!(window.received(&ours, Echo, now + 2 * WINDOW).is_some());
+        assert!(window.received(&ours, Echo, now + 3 * WINDOW).is_none());
     }
 
     #[tokio::test(start_paused = true)]
@@ -169,6 +175,6 @@ mod tests {
             window.sent(&publish("more", ""), &Via::new(), now);
         }
         assert_eq!(window.sent.len(), MAX_SENT);
-        assert!(window.received(&publish("first", ""), now).is_none());
+        assert!(window.received(&publish("first", ""), Echo, now).is_none());
     }
 }

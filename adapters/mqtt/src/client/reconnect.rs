@@ -5,6 +5,7 @@
 //! connection.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -26,7 +27,7 @@ use super::connection::BrokerDriver;
 use super::dial::Dial;
 use super::dialect::{Dialect, Negotiation};
 use super::handshake::{AcceptedConnection, connect_packet, handshake};
-use super::reload::{ClientSessions, ConnectionSetup, Updates};
+use super::reload::{ClientSessions, ConnectionSetup, Update, Updates};
 use super::retirement::SessionRetirement;
 use super::session::ClientSession;
 use super::trial::{FirstSession, Trial, TrialResult, TrialState};
@@ -542,6 +543,15 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let connected_at = Instant::now();
         let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
         let progress = D::progress(&accepted.stream);
+        let has_persistent_routes = self.has_persistent_routes;
+        let is_short_lived = self.is_short_lived;
+        let max_read_bytes = self.session.endpoints.sources.max_read_bytes();
+        // The session's expiry and the limit of a packet are set when connecting.
+        let keeps_connect = |update: &Update| {
+            (has_persistent_routes || !update.has_persistent_routes)
+                && update.is_short_lived == is_short_lived
+                && update.endpoints.sources.max_read_bytes() <= max_read_bytes
+        };
         let mut driver = BrokerDriver::new(
             &mut self.session,
             accepted,
@@ -550,20 +560,22 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             open,
             &updates,
         );
-        let drained = async {
+        let mut drained = pin!(when_woken(async {
             open.shutdown.cancelled().await;
             sleep(drain).await;
-        };
-        let mut close_reason = tokio::select! {
-            biased;
-            close_reason = driver.serve() => close_reason,
-            () = when_woken(drained) => CloseReason::planned(&Disconnect::SHUTDOWN),
-            () = when_woken(open.status.reconnect_requested()) => {
-                CloseReason::planned(&Disconnect::REQUESTED)
+        }));
+        let mut reconnect_requested = pin!(when_woken(open.status.reconnect_requested()));
+        let mut close_reason = loop {
+            tokio::select! {
+                biased;
+                close_reason = driver.serve() => break close_reason,
+                () = &mut drained => break CloseReason::planned(&Disconnect::SHUTDOWN),
+                () = &mut reconnect_requested => break CloseReason::planned(&Disconnect::REQUESTED),
+                () = when_woken(updates.available()) => {}
             }
-            () = when_woken(updates.available()) => {
+            if !driver.reload(keeps_connect) {
                 driver.close_after_acks(CloseReason::new(DisconnectKind::Requested, RELOAD_REASON));
-                driver.serve().await
+                break driver.serve().await;
             }
         };
         let made_progress = driver.made_progress();

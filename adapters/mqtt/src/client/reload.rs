@@ -1,5 +1,5 @@
-//! Applies a new configuration to a running broker client. Each `BrokerConnection` reconnects to apply
-//! it, and keeps its session and unfinished exchanges.
+//! Applies a new configuration to a running broker client. A `BrokerConnection` reconnects only if
+//! its settings or subscriptions change, and then keeps its session and unfinished exchanges.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -164,6 +164,15 @@ pub(super) struct Updates {
 impl Updates {
     pub(super) fn take(&self) -> Option<Update> {
         self.queue.lock().pop_front()
+    }
+
+    /// Takes the next update if `predicate` accepts it.
+    pub(super) fn take_if(&self, predicate: impl FnOnce(&Update) -> bool) -> Option<Update> {
+        let mut queue = self.queue.lock();
+        if !predicate(queue.front()?) {
+            return None;
+        }
+        queue.pop_front()
     }
 
     pub(super) fn is_empty(&self) -> bool {

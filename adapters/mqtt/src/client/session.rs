@@ -12,6 +12,7 @@ use weida_net::DisconnectKind;
 use super::close_reason::CloseReason;
 use super::dialect::Dialect;
 use super::echo::EchoWindow;
+use super::echo_probe::EchoProbe;
 use super::filters::SessionFilters;
 use super::inbox::Inbox;
 use super::record::{OutboxItem, OutboxStore, StoredOutgoing};
@@ -52,6 +53,7 @@ pub(super) struct ClientSession {
     pub(super) is_inherited: Option<bool>,
     pub(super) retained: RetainedTracker,
     pub(super) echo: EchoWindow,
+    pub(super) echo_probe: EchoProbe,
     /// Interrupted QoS 2 exchanges. A resent message continues its exchange, so that the broker
     /// does not get it twice.
     interrupted_qos2: HashMap<(RouteId, MessageId), u64>,
@@ -94,6 +96,7 @@ impl ClientSession {
             is_inherited: None,
             retained: RetainedTracker::default(),
             echo: EchoWindow::default(),
+            echo_probe: EchoProbe::new(rand::random()),
             interrupted_qos2: HashMap::new(),
             release_interrupted_at: None,
             denied_at: None,
@@ -357,7 +360,8 @@ impl ClientSession {
     pub(super) fn connect(&mut self, granted: &NegotiatedParams, dialect: Dialect, now: Instant) {
         let session_present = granted.session_present;
         self.inbox.connect(session_present);
-        self.echo.connect(dialect.is_bridge, now);
+        self.echo.extend(now);
+        self.echo_probe.connect(session_present);
         // The CONNACK of MQTT 3.1 does not tell whether the session was resumed.
         let may_have_session = session_present || dialect.is_legacy();
         if !may_have_session {
@@ -397,6 +401,11 @@ impl ClientSession {
             .set_send_window(granted.send_window.into());
         let no_local = dialect.has_no_local(self.broker.mqtt());
         self.filters.update(&configured, no_local, may_have_session);
+        self.update_readers();
+    }
+
+    /// Records which routes read each filter.
+    pub(super) fn update_readers(&mut self) {
         self.filters
             .set_readers(|filter| self.endpoints.sources.readers(filter));
         self.update_filter_history();

@@ -69,6 +69,16 @@ impl Subscriptions {
         Self { entries }
     }
 
+    /// Returns whether both have the same filters at the same QoS, in any order.
+    pub(super) fn has_same_specs(&self, other: &Self) -> bool {
+        let is_in_other = |entry: &SubscriptionEntry| other.position(&entry.spec).is_some();
+        self.entries.len() == other.entries.len() && self.entries.iter().all(is_in_other)
+    }
+
+    fn position(&self, spec: &SubscriptionSpec) -> Option<usize> {
+        self.entries.iter().position(|entry| entry.spec == *spec)
+    }
+
     /// Returns the distinct filters.
     pub(super) fn filters(&self) -> impl Iterator<Item = &TopicFilter> {
         self.entries.iter().map(|entry| &entry.spec.filter)
@@ -164,6 +174,15 @@ impl BrokerSubscriber {
             retry_at: None,
             ended: Vec::new(),
         }
+    }
+
+    /// Continues with `next`, which has [the same filters](Subscriptions::has_same_specs) for other
+    /// sources. Returns it in the order in which the requests and statuses refer to its entries.
+    pub(super) fn reload(&mut self, mut next: Subscriptions) -> Arc<Subscriptions> {
+        next.entries
+            .sort_by_cached_key(|entry| self.subscriptions.position(&entry.spec));
+        self.subscriptions = Arc::new(next);
+        Arc::clone(&self.subscriptions)
     }
 
     /// Queues SUBSCRIBE for all entries, and UNSUBSCRIBE for the `stale` filters of the broker's
@@ -335,8 +354,7 @@ impl BrokerSubscriber {
             return None;
         }
         let request = self.next_request()?;
-        let packet_id = request_id(self.request_count);
-        self.request_count = self.request_count.wrapping_add(1);
+        let packet_id = self.next_packet_id();
         let packet = match &request {
             Request::Subscribe(entries) => {
                 let filters = entries.iter().map(|index| {
@@ -357,6 +375,13 @@ impl BrokerSubscriber {
         };
         self.requests.push((packet_id, request));
         Some(packet)
+    }
+
+    /// Returns the identifier for a new SUBSCRIBE or UNSUBSCRIBE.
+    pub(super) fn next_packet_id(&mut self) -> PacketId {
+        let packet_id = request_id(self.request_count);
+        self.request_count = self.request_count.wrapping_add(1);
+        packet_id
     }
 
     fn filter(&self, index: usize) -> &TopicFilter {

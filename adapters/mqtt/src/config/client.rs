@@ -37,7 +37,7 @@ pub struct ClientConfig {
 }
 
 /// One `[[broker]]` table with its parsed addresses.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Broker {
     /// The name in logs, metrics and routes.
     pub name: Arc<str>,

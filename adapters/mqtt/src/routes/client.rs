@@ -151,6 +151,22 @@ impl BrokerEndpoints {
         self.may_lower_qos = next.may_lower_qos;
     }
 
+    /// Switches to a configuration with the same subscriptions, on the current connection. The
+    /// caller must then report their statuses.
+    pub(crate) fn reload_connected(
+        &mut self,
+        next: Self,
+        granted: &NegotiatedParams,
+        now: Instant,
+    ) {
+        self.sources.reload(next.sources, &next.unchanged);
+        self.sources.choose_spooling();
+        let has_requests = !self.requests.is_idle();
+        self.sinks.remove_closed(has_requests);
+        self.sinks
+            .add_connected(next.sinks, granted, self.may_lower_qos, now);
+    }
+
     /// Prepares for a new connection.
     pub(crate) fn on_connected(&mut self, granted: &NegotiatedParams) {
         self.sources.on_connected(granted.session_present);

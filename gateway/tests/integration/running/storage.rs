@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use crate::common::brokers::{accept_mqtt, ack_publish, configure_with_broker, with_route_keys};
 use crate::common::running::{BlockingGateway, wait_until};
-use crate::running::brokers::{accept_replacement, discard_backlog};
+use crate::running::brokers::discard_backlog;
 
 const SUCCESS: u8 = 0;
 const NOT_AUTHORIZED: u8 = 0x87;
@@ -52,9 +52,8 @@ fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
     gateway.start();
     wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
 
-    let broker = accept_mqtt(&socket);
+    let mut broker = accept_mqtt(&socket);
     gateway.reload_with("name = 'renamed'", "name = 'renamed'\nid = 'out'");
-    let mut broker = accept_replacement(broker, &socket);
     wait_until(|| !gateway.has_alarm("spool_orphaned", "out"));
     assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
 }
@@ -264,9 +263,8 @@ fn evicting_a_dead_letter_is_an_alarm() {
 #[test]
 fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() {
     let (gateway, socket) = with_route_keys("overflow = 'block'", "");
-    let broker = accept_mqtt(&socket);
+    let mut broker = accept_mqtt(&socket);
     gateway.reload_with("qos = 1", "qos = 1, topic = '{meta.missing}'");
-    let broker = accept_replacement(broker, &socket);
     let mut client = gateway.client("a");
     for _ in 0..10 {
         client.publish();
@@ -281,7 +279,6 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
     }
 
     gateway.reload_with("{meta.missing}", "fixed");
-    let mut broker = accept_replacement(broker, &socket);
     gateway.stdout_of("routes dead replay out");
     for _ in 0..10 {
         ack_publish(&mut broker, "fixed", SUCCESS);
@@ -301,17 +298,15 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
 #[test]
 fn replay_does_not_reach_a_name_that_is_denied_to_the_sender() {
     let (gateway, socket) = with_route_keys("overflow = 'block'", "");
-    let broker = accept_mqtt(&socket);
+    let mut broker = accept_mqtt(&socket);
     gateway.edit("\npublish = ", "\ndeny_publish = ['cmd/#']\npublish = ");
     gateway.reload_with("qos = 1", "qos = 1, topic = '{json.typo}/open'");
-    let broker = accept_replacement(broker, &socket);
     let mut client = gateway.client("a");
     for payload in [r#"{"to":"cmd"}"#, r#"{"to":"door"}"#] {
         client.send(0x32, &[b"\0\x01t\0\x01\0", payload.as_bytes()].concat());
         client.receive(0x40);
     }
     gateway.reload_with("json.typo", "json.to");
-    let mut broker = accept_replacement(broker, &socket);
     gateway.stdout_of("routes dead replay out");
     ack_publish(&mut broker, "door/open", SUCCESS);
     wait_until(|| gateway.get("routes/out")["dead_lettered"] == 3);

@@ -9,6 +9,8 @@ use weida_engine::{AckTag, DropCause, Via};
 
 use super::{BrokerDriver, CloseReason};
 use crate::broker::session::JournalToken;
+use crate::client::echo::Recognition;
+use crate::client::echo_probe::{PROBE_PREFIX, ProbeState};
 use crate::client::session::ClientSession;
 use crate::codec::{PacketId, Publish, QoS, ReasonCode};
 use crate::metrics::PublishResult;
@@ -83,12 +85,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         defect: Option<PublishDefect>,
         (novelty, mut via): (Novelty, Option<Via>),
     ) -> RoutingResult {
+        if publish.topic.as_str().starts_with(PROBE_PREFIX) {
+            return Disposition::Accepted.into();
+        }
         let is_stored = publish.retain && !self.dialect.has_retain_as_published();
         let session = &mut *self.session;
         session.endpoints.sanitize(publish);
         if !self.granted.version.is_v5() && novelty != Novelty::Unchanged {
-            via = session.echo.received(publish, self.now);
-            session.metrics.echoes.add(via.is_some().into());
+            let state = session.echo_probe.state();
+            let recognition = if !self.dialect.is_bridge || state == ProbeState::Echoes {
+                Recognition::Echo
+            } else if state == ProbeState::Unknown && novelty == Novelty::Live {
+                Recognition::Hops
+            } else {
+                Recognition::Foreign
+            };
+            via = session.echo.received(publish, recognition, self.now);
+            if via.is_some() && recognition == Recognition::Echo {
+                session.metrics.echoes.add(1);
+            }
         }
         let routed = session.endpoints.dispatch(&IncomingPublish {
             publish,

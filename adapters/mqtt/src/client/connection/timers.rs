@@ -70,6 +70,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.retry_at = None;
             self.session.retry_rejected();
         }
+        self.check_echo_test()?;
         self.check_retained_set()
     }
 
@@ -153,9 +154,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     /// Reports that the routes have stopped or resumed the flow of messages from the broker.
     fn check_backpressure(&mut self) {
         let is_blocked = self.backpressure_at().is_some_and(|at| at <= self.now);
-        if std::mem::replace(&mut self.is_backpressured, is_blocked) == is_blocked {
-            return;
+        if std::mem::replace(&mut self.is_backpressured, is_blocked) != is_blocked {
+            self.report_backpressure();
         }
+    }
+
+    pub(super) fn report_backpressure(&mut self) {
+        let is_blocked = self.is_backpressured;
         let session = &mut *self.session;
         let reason = is_blocked.then(|| {
             let broker = &session.broker.name;
@@ -208,6 +213,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             Some(self.now + self.session.broker.options.stall_timeout.get()),
             self.subscriber.retry_at(),
             self.retained_set_deadline(),
+            self.echo_test_deadline(),
             self.backlog.deadline(),
             self.retirement.deadline(),
             self.retry_at,

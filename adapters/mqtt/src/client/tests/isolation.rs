@@ -281,9 +281,8 @@ async fn session_of_a_removed_route_is_drained_closed_and_used_again() {
 
     let added = fixture.route_table.add_ingress("t", Outcome::Receipt);
     reload(&fixture, "p:a/+ t:c!", &["p"]);
-    assert!(matches!(first.next().await, Some(Packet::Disconnect(_))));
-    drop(first);
-    let [_first, mut second] = accept_both(&mut fixture, true).await;
+    let mut second = fixture.accept_connection(true).await;
+    first.expect_idle().await;
     deliver(&mut second, "c", "c").await;
     assert_eq!(added.seen(), 1);
     assert_eq!(load_stored_broker(&store).await.sessions.len(), 2);

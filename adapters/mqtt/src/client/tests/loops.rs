@@ -1,6 +1,6 @@
 //! Tests of loop prevention and retained message deduplication.
 
-use weida_engine::Outcome;
+use weida_engine::{GatewayId, Outcome, Via};
 
 use super::*;
 use crate::codec::{Packet, QoS, UserProperties, Utf8Bytes};
@@ -69,6 +69,57 @@ async fn v311_echo_has_its_loop_markers_restored_once() {
     }
     assert_eq!(fixture.metrics.echoes.get(), 1);
     fixture.stop().await;
+}
+
+/// What a broker that has accepted the bridge bit does with the messages of the echo test.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum BridgedBroker {
+    Echoes,
+    HonoursTheBit,
+    DeniesTheTopic,
+}
+
+#[tokio::test(start_paused = true)]
+async fn identical_message_is_an_echo_at_a_bridge_only_if_the_probe_returns() {
+    use BridgedBroker::{DeniesTheTopic, Echoes, HonoursTheBit};
+    for (kind, markers) in [(Echoes, 3), (HonoursTheBit, 0), (DeniesTheTopic, 2)] {
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
+        let out = route_table.add_egress("out", 8);
+        let mut broker = broker();
+        broker.options.mqtt.version = VersionChoice::V311;
+        broker.options.mqtt.bridge = Some(true);
+        broker.options.mqtt.notifications = Some(false);
+        let sources = vec![source("in", "#", 1)];
+        let mut fixture = Fixture::start(broker, route_table, sources, vec![sink("out", 1)]);
+        let mut peer = fixture.accept_connection(false).await;
+        for round in 0..5 {
+            let mut marked = envelope("a", "on");
+            marked.via = Via::from_received([7, 8, 9].map(|byte| GatewayId([byte; 8])));
+            let _outcome = out.push(marked);
+            let publish = peer.expect_publish().await;
+            peer.acknowledge(&publish).await;
+            peer.publish("a", "on", QoS::AtMostOnce, 0).await;
+            if round == 0 {
+                let retained = peer.expect_publish().await;
+                assert!(peer.expect_publish().await.payload.is_empty());
+                let live = peer.expect_publish().await;
+                assert_eq!(probe.seen(), 0);
+                if kind != DeniesTheTopic {
+                    peer.write(&Packet::Publish(retained)).await;
+                }
+                if kind == Echoes {
+                    peer.write(&Packet::Publish(live)).await;
+                }
+                assert!(matches!(peer.next().await, Some(Packet::Unsubscribe(_))));
+            }
+            let received = probe.next().await;
+            assert_eq!(received.payload, "on");
+            assert_eq!(received.via.len(), markers, "{kind:?}");
+            assert_eq!(received.via.contains([7; 8]), kind == Echoes);
+        }
+        fixture.stop().await;
+    }
 }
 
 /// Unchanged values are not forwarded again, and a deleted one is cleared.

@@ -4,7 +4,7 @@ use weida_engine::Outcome;
 
 use super::peer::id;
 use super::*;
-use crate::codec::{Ack, Packet, QoS, ReasonCode};
+use crate::codec::{Ack, Packet, QoS, ReasonCode, TopicFilter};
 
 /// The session is kept. Removed filters are unsubscribed, new ones are subscribed, and redelivered
 /// messages go to the new route of the same name.
@@ -71,6 +71,48 @@ async fn reload_changes_routes_and_keeps_the_session() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reload_with_the_same_filters_keeps_the_connection_and_the_order() {
+    let route_table = MemoryRouteTable::new();
+    let other = route_table.add_ingress("other", Outcome::Receipt);
+    let mut edited = vec![route_table.add_ingress("edited", Outcome::Receipt)];
+    edited[0].stall();
+    let mut sources = vec![source("other", "a", 0), source("edited", "b", 1)];
+    let mut fixture = Fixture::start(broker(), route_table.clone(), sources.clone(), Vec::new());
+    let mut peer = fixture.accept_connection(false).await;
+    peer.expect_idle().await;
+    for packet_id in 1..=2 {
+        let payload = packet_id.to_string();
+        peer.publish("b", &payload, QoS::AtLeastOnce, packet_id)
+            .await;
+        peer.expect_idle().await;
+        edited.push(route_table.add_ingress("edited", Outcome::Receipt));
+        sources.reverse();
+        fixture.reload(sources.clone(), Vec::new(), &["other"]);
+        peer.expect_idle().await;
+        peer.publish("a", &payload, QoS::AtMostOnce, 0).await;
+        assert_eq!(other.next().await.payload, payload);
+    }
+    peer.publish("b", "3", QoS::AtLeastOnce, 3).await;
+    peer.expect_idle().await;
+    assert!(edited.iter().all(|probe| probe.seen() == 0));
+    edited[0].resume();
+    for (probe, packet_id) in edited.iter().zip(1..) {
+        assert_eq!(probe.next().await.payload, packet_id.to_string());
+        let puback = Packet::PubAck(Ack::new(id(packet_id), ReasonCode::Success));
+        assert_eq!(peer.next().await, Some(puback));
+    }
+
+    let out = route_table.add_egress("out", 8);
+    fixture.reload(sources, vec![sink("out", 1)], &["other", "edited"]);
+    let outcome = out.push(envelope("c", "new"));
+    let publish = peer.expect_publish().await;
+    peer.acknowledge(&publish).await;
+    assert_eq!(outcome.await, Outcome::Receipt);
+    assert_eq!(peer.subscribes.len(), 2);
+    fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn message_in_flight_during_a_reload_is_not_overtaken() {
     for outcome in [Outcome::Receipt, Outcome::Unavailable] {
         let route_table = MemoryRouteTable::new();
@@ -87,6 +129,7 @@ async fn message_in_flight_during_a_reload_is_not_overtaken() {
         let new = route_table.add_ingress("one", Outcome::Receipt);
         let mut renamed = sources("one");
         renamed[0].route.name = "renamed".into();
+        renamed[0].filters.push(TopicFilter::parse("b").unwrap());
         fixture.reload(renamed, Vec::new(), &[]);
         assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
         let mut peer = fixture.accept_connection(true).await;

@@ -112,7 +112,7 @@ struct Permission {
 /// A delivery that the connection has taken. It must be passed to [`BrokerSinks::complete`].
 #[derive(Debug)]
 pub(crate) struct PendingDelivery {
-    /// An index into [`BrokerSinks::sinks`], which does not change during a connection.
+    /// An index into [`BrokerSinks::sinks`], which does not change while a delivery is pending.
     sink: usize,
     delivery: Delivery,
     request: Option<RequestToken>,
@@ -240,6 +240,35 @@ impl BrokerSinks {
         self.sinks.extend(next.sinks);
     }
 
+    /// Like [`reload`](Self::reload), on the current connection.
+    pub(crate) fn add_connected(
+        &mut self,
+        next: Self,
+        granted: &NegotiatedParams,
+        may_lower_qos: bool,
+        now: Instant,
+    ) {
+        if !next.is_empty() {
+            self.resync.connected(now);
+        }
+        for mut sink in next.sinks {
+            sink.set_qos(negotiate(&sink.config, granted, may_lower_qos));
+            self.sinks.push(sink);
+        }
+    }
+
+    /// Removes the closed sinks, unless a delivery depends on the index of its sink.
+    pub(crate) fn remove_closed(&mut self, has_requests: bool) {
+        if self.pending > 0 || !self.batch.is_empty() {
+            return;
+        }
+        self.flush();
+        self.last_denial = None;
+        // One that awaits replies stays, because dropping its handle would end its open requests.
+        self.sinks
+            .retain(|sink| !sink.is_closed || (has_requests && sink.config.awaits_replies()));
+    }
+
     /// Reports to the routes that the broker has received a further part of their messages.
     pub(crate) fn report_progress(&self) {
         for sink in &self.sinks {
@@ -254,17 +283,14 @@ impl BrokerSinks {
         may_lower_qos: bool,
         has_requests: bool,
     ) {
-        // Closed sinks are removed only here, because a `PendingDelivery` has its sink's index.
-        // One that awaits replies stays, because dropping its handle would end its open requests.
-        self.sinks
-            .retain(|sink| !sink.is_closed || (has_requests && sink.config.awaits_replies()));
+        self.pending = 0;
+        self.last_denial = None;
+        self.remove_closed(has_requests);
         self.retain_available = granted.retain;
         if !granted.session_present {
             // A broker that has lost the session may have lost its retained messages too.
             self.held = HeldValues::default();
         }
-        self.pending = 0;
-        self.last_denial = None;
         self.first_denial_at = None;
         for sink in &mut self.sinks {
             sink.set_qos(negotiate(&sink.config, granted, may_lower_qos));

@@ -157,13 +157,24 @@ impl BrokerSources {
         for old in previous.sources {
             let id = &old.config.route.id;
             let mut sources = self.sources.iter();
-            match sources.position(|new| new.config.route.id == *id) {
+            let successor = sources.position(|new| new.config.route.id == *id);
+            if let Some(index) = successor {
+                self.sources[index].overflowed = old.overflowed;
+            }
+            match successor {
                 Some(index) if unchanged.contains(id) => {
                     self.sources[index].continue_from(old);
                     self.active.insert(index);
                 }
                 Some(_) | None => self.retired.add(old),
             }
+        }
+    }
+
+    /// Tells each route whether it must spool instead of waiting.
+    pub(crate) fn choose_spooling(&mut self) {
+        for source in &mut self.sources {
+            source.choose_spooling(self.has_several_subscribers);
         }
     }
 
@@ -174,8 +185,10 @@ impl BrokerSources {
         } else {
             SubscriptionStatus::Pending
         };
+        self.choose_spooling();
         for source in &mut self.sources {
-            source.on_connected(self.has_several_subscribers);
+            // The broker redelivers what was left unacknowledged.
+            source.overflowed = false;
             source.filters.reset(status);
             source.set_state(source.filters.state());
         }

@@ -5,7 +5,7 @@ use weida_engine::store::key_hash;
 use crate::codec::{QoS, SubscriptionId, TopicFilter};
 
 /// The filter and QoS that a source subscribes with.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SubscriptionSpec {
     pub(crate) filter: TopicFilter,
     pub(crate) qos: QoS,

@@ -34,6 +34,13 @@ impl RetiredSource {
         let is_same_route = self.source.config.route.id == current.config.route.id;
         self.recall != Recall::No && is_same_route && current.defers_acks()
     }
+
+    /// Returns whether this source keeps messages that must enter the route before those of
+    /// `later`.
+    fn has_backlog_for(&self, later: &BrokerRouteSource) -> bool {
+        let is_same_route = self.source.config.route.id == later.config.route.id;
+        self.recall == Recall::No && is_same_route && self.source.handle.backlog() > 0
+    }
 }
 
 /// The sources of routes that a reload has changed or removed. They get no new messages.
@@ -68,7 +75,10 @@ impl RetiredSources {
     /// Returns whether `current` must wait for messages of its earlier configuration.
     pub(super) fn holds_back(&self, current: &BrokerRouteSource) -> bool {
         let mut all = self.0.iter();
-        all.any(|retired| retired.source.handle.outstanding() > 0 && retired.precedes(current))
+        all.any(|retired| {
+            retired.has_backlog_for(current)
+                || (retired.source.handle.outstanding() > 0 && retired.precedes(current))
+        })
     }
 
     /// Polls every source, and removes those that have finished. Returns whether anything changed.
@@ -81,7 +91,15 @@ impl RetiredSources {
         current: &mut [BrokerRouteSource],
     ) -> bool {
         let mut changed = false;
-        self.0.retain_mut(|retired| {
+        for index in 0..self.0.len() {
+            let (earlier, rest) = self.0.split_at_mut(index);
+            let retired = &mut rest[0];
+            if earlier
+                .iter()
+                .any(|other| other.has_backlog_for(&retired.source))
+            {
+                continue;
+            }
             let mut is_returned = false;
             let mut observe = |tag, disposition| {
                 is_returned |= disposition == Disposition::Requeue;
@@ -99,8 +117,8 @@ impl RetiredSources {
                 }
                 Recall::No | Recall::InFlight => {}
             }
-            !retired.source.is_idle()
-        });
+        }
+        self.0.retain(|retired| !retired.source.is_idle());
         changed
     }
 }

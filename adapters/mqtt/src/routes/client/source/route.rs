@@ -64,7 +64,7 @@ pub(crate) struct BrokerRouteSource {
     /// Whether a message was left unacknowledged, because the backlog was full or a recalled
     /// message failed. All later messages are then left too, so that the broker redelivers them in
     /// order.
-    overflowed: bool,
+    pub(super) overflowed: bool,
     /// A large message that the route has yet to dead-letter. Reading pauses meanwhile, because the
     /// way to the store takes several times its size.
     oversized: Option<AckTag>,
@@ -118,11 +118,11 @@ impl BrokerRouteSource {
     pub(super) fn continue_from(&mut self, previous: Self) {
         self.handle = previous.handle;
         self.requesters = previous.requesters;
+        self.oversized = previous.oversized;
+        self.flow = previous.flow;
     }
 
-    /// Prepares for a new connection, on which the broker redelivers what was left unacknowledged.
-    pub(super) fn on_connected(&mut self, has_several_subscribers: bool) {
-        self.overflowed = false;
+    pub(super) fn choose_spooling(&mut self, has_several_subscribers: bool) {
         // Waiting for this route would stop the acknowledgements of the connection's subscribers.
         let should_spool = self.defers_acks && (has_several_subscribers || !self.subscribes);
         self.handle.set_spool_when_slow(should_spool);
