@@ -11,13 +11,6 @@ use crate::common::brokers::{
 };
 use crate::common::running::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
 
-/// Accepts the connection that replaces `old` after a reload has changed a route.
-pub(crate) fn accept_replacement(mut old: MqttStream, socket: &TcpListener) -> MqttStream {
-    old.receive(0xE0);
-    drop(old);
-    accept_mqtt(socket)
-}
-
 /// Closes the connections that a stopped gateway left in the backlog.
 pub(crate) fn discard_backlog(socket: &TcpListener) {
     socket.set_nonblocking(true).unwrap();
@@ -279,6 +272,37 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
     receive(4).await;
     assert_eq!(gateway.get("brokers/jobs")["connects"], 1);
     assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zeromq_subscriber_stays_connected_while_its_routes_change() {
+    let publisher = PubSocket::new(&Context::new()).unwrap();
+    let feed = publisher.bind("tcp://127.0.0.1:*").unwrap();
+    let route = |name: &str| {
+        format!(
+            "[[route]]\nname = '{name}'\nfrom = {{ socket = 'feed', topic = ['{name}'] }}\n\
+             to = {{ listener = 'mqtt', topic = 'to/{name}' }}\n"
+        )
+    };
+    let gateway = BlockingGateway::run(&format!(
+        "{MQTT}\n[[broker]]\nname = 'feed'\nprotocol = 'zmq'\npattern = 'sub'\n\
+         url = '{feed}'\n{}{}",
+        route("kept"),
+        route("old")
+    ));
+    wait_until(|| publisher.topics_count() == 2);
+    gateway.reload_with("to/old", "to/edited");
+    gateway.reload_with("['old']", "['new', 'more']");
+    wait_until(|| publisher.topics_count() == 3);
+    for topic in ["kept", "more"] {
+        publisher
+            .try_send(Message::multipart([topic, "x"]))
+            .unwrap();
+    }
+    for route in ["routes/kept", "routes/old"] {
+        wait_until(|| gateway.get(route)["received"] == 1);
+    }
+    assert_eq!(gateway.get("brokers/feed")["connects"], 1);
 }
 
 /// The edit replaces the NATS adapter, which is the source or destination of each ZeroMQ route.

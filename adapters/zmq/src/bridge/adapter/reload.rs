@@ -57,11 +57,13 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         }
         let current = socket_routes(plan.current);
         let next = socket_routes(plan.next);
-        // Only a pipeline can switch to different routes. Other sockets have state that depends on
-        // theirs, such as subscriptions or open requests.
+        // Only a pipeline or a subscriber can switch to different routes. Other sockets have state
+        // that depends on theirs, such as open requests.
         let pattern = self.settings.pattern;
         let stays_pipeline = current.is_pipeline(pattern) && next.is_pipeline(pattern);
-        if current == next || stays_pipeline {
+        let stays_subscriber =
+            pattern.has_topics() && !current.sources.is_empty() && !next.sources.is_empty();
+        if current == next || stays_pipeline || stays_subscriber {
             Reload::InPlace
         } else {
             Reload::Restart

@@ -191,9 +191,8 @@ impl SourceForwarder {
                 _ = &mut running => return,
             };
             replaced.cancel();
-            // A SUB socket with other prefixes is restarted instead.
             if let (Some(previous), Self::Sub(next)) = (running.await, &mut self) {
-                next.subscriptions = previous.subscriptions;
+                next.take_over(*previous);
             }
         }
     }

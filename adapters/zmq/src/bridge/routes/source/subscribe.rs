@@ -30,12 +30,12 @@ pub(crate) struct SubSource {
     pub(crate) socket_context: Arc<SocketContext>,
     pub(crate) inputs: Vec<RouteInput>,
     /// The subscription state of each route, in the order of `inputs`.
-    pub(crate) subscriptions: Vec<SubscriptionState>,
+    subscriptions: Vec<SubscriptionState>,
 }
 
 /// Whether a route is subscribed, and since when it has had no subscribers.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct SubscriptionState {
+struct SubscriptionState {
     subscribed: bool,
     idle_since: Option<Instant>,
 }
@@ -56,6 +56,35 @@ impl SubSource {
         for index in 0..self.inputs.len() {
             if !self.inputs[index].config.on_demand {
                 self.set_subscribed(index, true);
+            }
+        }
+    }
+
+    /// Takes the socket over at a reload. A topic that both configurations read stays subscribed.
+    pub(crate) fn take_over(&mut self, mut previous: Self) {
+        for index in 0..self.inputs.len() {
+            let config = &self.inputs[index].config;
+            let position = previous.inputs.iter().position(|input| {
+                input.config.route.id == config.route.id
+                    && input.config.prefixes == config.prefixes
+                    && input.config.on_demand == config.on_demand
+            });
+            let Some(position) = position else {
+                if !config.on_demand {
+                    self.set_subscribed(index, true);
+                }
+                continue;
+            };
+            self.subscriptions[index] = previous.subscriptions.swap_remove(position);
+            let input = previous.inputs.swap_remove(position);
+            // An unchanged route keeps its backlog.
+            if input.config == *config {
+                self.inputs[index] = input;
+            }
+        }
+        for index in 0..previous.inputs.len() {
+            if previous.subscriptions[index].subscribed {
+                previous.set_subscribed(index, false);
             }
         }
     }
