@@ -31,7 +31,9 @@ use futures_util::future::join_all;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
 use weida_engine::TaskScope;
-use weida_engine::adapter::{AnyAdapter, AnySpec, DrainPhases, InheritedSocket, Process, RoleKind};
+use weida_engine::adapter::{
+    AnyAdapter, AnySpec, DrainPhases, InheritedSocket, Process, Reloads, RoleKind,
+};
 use weida_login::Credentials;
 
 use self::component::{RunningComponent, TaskLifetime};
@@ -293,6 +295,11 @@ impl Topology {
     /// Fetches the keys of token issuers again in the background.
     pub(crate) fn refresh_token_keys(&self) {
         self.routes.process().shared::<Credentials>().refresh_keys();
+    }
+
+    /// Tells the components that an operator has run a reload.
+    pub(crate) fn record_reload(&self) {
+        self.routes.process().shared::<Reloads>().record();
     }
 
     /// Returns the names of the inherited sockets that no listener has taken.

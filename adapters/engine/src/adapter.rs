@@ -34,6 +34,7 @@ mod peers;
 pub mod pressure;
 mod queues;
 pub mod rejection;
+mod reloads;
 mod retirement;
 pub mod route_table;
 pub mod scope;
@@ -70,6 +71,7 @@ pub use self::peers::{
 pub use self::queues::{
     QueueControl, QueueInfo, QueueKind, QueueStorage, Queues, RecordDecoder, SpooledMessage,
 };
+pub use self::reloads::Reloads;
 pub use self::retirement::{Retirement, RetirementProgress};
 pub use self::spec::{
     ComponentSpec, EndContext, EndScope, GatewaySettings, HeaderChanges, Instance,

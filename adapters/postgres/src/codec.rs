@@ -1,5 +1,6 @@
 //! Converts messages to rows, and rows to SQL statements, without I/O.
 
+pub(crate) mod comparison;
 pub(crate) mod row;
 pub(crate) mod statement;
 pub(crate) mod table;

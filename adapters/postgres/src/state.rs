@@ -2,3 +2,4 @@
 
 pub(crate) mod batch_size;
 pub(crate) mod duplicates;
+pub(crate) mod filled_columns;

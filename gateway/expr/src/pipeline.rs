@@ -1,5 +1,7 @@
 //! Evaluates the expressions of one route for a message.
 
+mod arrival;
+
 use std::fmt;
 
 use cel::common::value::Val;
@@ -199,6 +201,13 @@ impl Pipeline {
     #[must_use]
     pub fn reads(&self, variable: &str) -> bool {
         self.reads.field(variable).is_some()
+    }
+
+    /// Returns the columns that are computed from `received_at`, also through `transform`. Without
+    /// columns, returns such fields of the new payload.
+    #[must_use]
+    pub fn arrival_columns(&self) -> Vec<String> {
+        arrival::columns(&self.expressions)
     }
 
     /// Makes stores keep those claims of a message's sender that the expressions read.

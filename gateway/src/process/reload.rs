@@ -353,6 +353,9 @@ impl Gateway {
         {
             // An issuer can withdraw a key without a change to any file.
             topology.refresh_token_keys();
+            if !matches!(result, ReloadResult::Rejected { .. }) {
+                topology.record_reload();
+            }
         }
         self.report_result(trigger, &result);
         result

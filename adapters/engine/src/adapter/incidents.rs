@@ -25,7 +25,7 @@ const MAX_ID_BYTES: usize = 256;
 pub enum IncidentKind {
     /// Clients keep displacing each other.
     ClientIdShared,
-    /// Messages have a field whose column was renamed or dropped.
+    /// A route waits, because a column that it has been filling was renamed or dropped.
     ColumnLost,
     /// A consumer of a queue processes none of its messages.
     ConsumerStuck,

@@ -58,6 +58,9 @@ pub struct Route {
     pub response_evaluator: Option<Arc<dyn ResponseEvaluator>>,
     /// Computes the [columns](crate::adapter::SinkCaps::columns) of the sink, if it has any.
     pub column_evaluator: Option<Arc<dyn ColumnEvaluator>>,
+    /// The columns that the route computes from the time of arrival. Without a `column_evaluator`,
+    /// these are fields of the payload.
+    pub arrival_columns: Vec<String>,
     /// How MQTT topics map to the names of the other protocol.
     pub topic_mapping: TopicMapping,
     /// Whether the sender's login and client ID travel as headers.
@@ -178,6 +181,7 @@ impl Route {
             name_evaluator: None,
             response_evaluator: None,
             column_evaluator: None,
+            arrival_columns: Vec::new(),
             topic_mapping: TopicMapping::Reversible,
             add_client_headers: false,
             retain: RetainPolicy::default(),

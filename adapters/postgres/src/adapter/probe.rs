@@ -119,12 +119,24 @@ fn summary(table: &Table, config: &SinkConfig) -> String {
             quote_all(&config.key, ", ")
         );
     }
+    let mut skips_rows = false;
     for index in &table.indexes {
         let mut columns = index.columns.iter().filter_map(|name| table.column(name));
         if index.is_unique && columns.all(is_filled) {
             let columns = quote_all(&index.columns, ", ");
             text += &format!("; a row that repeats {columns} is skipped");
+            skips_rows = true;
         }
+    }
+    let is_unread = |column: &Column| is_filled(column) && !column.allows("SELECT");
+    if skips_rows && table.columns.iter().any(is_unread) {
+        text += &format!(
+            ", even if its values differ; to dead-letter it then, run: GRANT SELECT ON {} TO {};",
+            table.sql_name(),
+            quote(&table.user)
+        );
+    } else if skips_rows {
+        text += ", or dead-lettered if its values differ";
     }
     text
 }

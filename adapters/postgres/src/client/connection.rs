@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt as _, TryFutureExt as _, TryStreamExt as _};
+use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::types::{ToSql, Type};
@@ -13,8 +14,9 @@ use weida_net::{Disconnect, DisconnectKind, Progress};
 
 use super::error::{Failure, LOST, SILENT};
 use super::transport::Transport;
+use crate::codec::comparison::{Comparison, IndexDefinition};
 use crate::codec::statement::Statement;
-use crate::codec::table::Table;
+use crate::codec::table::{Index, Table};
 
 /// The time for an answer after its request has left.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,6 +35,12 @@ const BEGIN: &str = "BEGIN;\
 
 /// Returns a [`Table`] as JSON. It calls no function that waits for a lock on the table.
 const TABLE_QUERY: &str = include_str!("table.sql");
+/// Returns an [`IndexDefinition`] as JSON. It waits for a lock on the table.
+const INDEX_QUERY: &str = "SELECT json_build_object(\
+    'keys',ARRAY(SELECT pg_get_indexdef(indexrelid,n,false) FROM generate_series(1,indnkeyatts) n),\
+    'condition',pg_get_expr(indpred,indrelid))::text FROM pg_index WHERE indexrelid=$1";
+
+type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// A session at a server. Dropping it closes the socket, which rolls back an open transaction.
 pub(crate) struct Connection {
@@ -70,57 +78,80 @@ impl Connection {
     }
 
     pub(super) async fn is_read_only(&self) -> Result<bool, Failure> {
-        let setting = self.query_text("SHOW transaction_read_only", &[]).await?;
+        let setting = self
+            .query_text("SHOW transaction_read_only", &[], ANSWER_TIMEOUT)
+            .await?;
         Ok(setting.as_deref() == Some("on"))
     }
 
     /// Describes the table with this quoted name, if it exists.
     pub(crate) async fn table(&self, name: &str) -> Result<Option<Table>, Failure> {
-        let Some(json) = self.query_text(TABLE_QUERY, &[(&name, Type::TEXT)]).await? else {
-            return Ok(None);
-        };
-        serde_json::from_str(&json).map_err(|error| {
-            let reason = "the server's description of the table is invalid";
-            let disconnect = Disconnect::new(DisconnectKind::ProtocolError, reason);
-            Failure::Disconnected(disconnect.with_detail(error))
-        })
+        self.query_json(TABLE_QUERY, &[(&name, Type::TEXT)], ANSWER_TIMEOUT)
+            .await
     }
 
-    /// Runs `statements` in one transaction, and returns how many duplicates they have skipped.
-    /// `limit` is the time for each answer.
+    /// Returns what an index holds, if it still exists. Call this in a transaction.
+    pub(crate) async fn definition(
+        &self,
+        index: &Index,
+    ) -> Result<Option<IndexDefinition>, Failure> {
+        if let Some(definition) = IndexDefinition::of_plain(index) {
+            return Ok(Some(definition));
+        }
+        self.query_json(INDEX_QUERY, &[(&index.id, Type::OID)], ANSWER_TIMEOUT)
+            .await
+    }
+
+    /// Returns the positions of the rows that differ. Call this in a transaction.
+    pub(crate) async fn compare(
+        &self,
+        comparison: &Comparison<'_>,
+        limit: Duration,
+    ) -> Result<Vec<usize>, Failure> {
+        let mut parameters: Vec<Parameter<'_>> = vec![(&comparison.masks, Type::TEXT_ARRAY)];
+        for values in &comparison.values {
+            parameters.push((values, Type::TEXT_ARRAY));
+        }
+        let positions = self.query_json(&comparison.sql, &parameters, limit).await?;
+        Ok(positions.unwrap_or_default())
+    }
+
+    /// Sends `BEGIN` and all statements in one round trip, and returns how many rows each has
+    /// skipped. `limit` is the time for each answer. Unless the connection has failed, the caller
+    /// must then commit or roll back.
     ///
     /// # Cancel safety
     /// The connection must not be used after this future was dropped.
-    pub(crate) async fn write(
+    pub(crate) async fn begin(
         &self,
         statements: &[Statement<'_>],
         limit: Duration,
-    ) -> Result<u64, Failure> {
-        let result = self.begin(statements, limit).await;
-        // `COMMIT` is not pipelined. The server would run it even after the gateway has given up
-        // the connection, and an old value could then overwrite a newer one.
-        let end = match &result {
-            Ok(_) => "COMMIT",
-            Err(Failure::Refused(_)) => "ROLLBACK",
-            Err(Failure::Disconnected(_)) => return result,
-        };
-        self.answer(self.client.batch_execute(end), limit).await?;
-        result
-    }
-
-    /// Sends `BEGIN` and all statements in one round trip.
-    async fn begin(&self, statements: &[Statement<'_>], limit: Duration) -> Result<u64, Failure> {
+    ) -> Result<Vec<u64>, Failure> {
         // A request is sent when its future is first polled, which happens in this order.
         let mut requests = FuturesOrdered::new();
-        requests.push_back(self.client.batch_execute(BEGIN).map_ok(|()| 0).boxed());
+        requests.push_back(self.client.batch_execute(BEGIN).map_ok(|()| None).boxed());
         for statement in statements {
-            requests.push_back(self.execute(statement).boxed());
+            requests.push_back(self.execute(statement).map_ok(Some).boxed());
         }
-        let mut duplicates = 0;
-        while let Some(skipped) = self.answer(requests.try_next(), limit).await? {
-            duplicates += skipped;
+        let mut skipped = Vec::with_capacity(statements.len());
+        while let Some(rows) = self.answer(requests.try_next(), limit).await? {
+            skipped.extend(rows);
         }
-        Ok(duplicates)
+        Ok(skipped)
+    }
+
+    /// Commits the transaction.
+    ///
+    /// `COMMIT` is not pipelined. The server would run it even after the gateway has given up the
+    /// connection, and an old value could then overwrite a newer one.
+    pub(crate) async fn commit(&self, limit: Duration) -> Result<(), Failure> {
+        self.answer(self.client.batch_execute("COMMIT"), limit)
+            .await
+    }
+
+    pub(crate) async fn roll_back(&self, limit: Duration) -> Result<(), Failure> {
+        self.answer(self.client.batch_execute("ROLLBACK"), limit)
+            .await
     }
 
     async fn execute(&self, statement: &Statement<'_>) -> Result<u64, Error> {
@@ -142,13 +173,30 @@ impl Connection {
         })
     }
 
+    async fn query_json<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        parameters: &[Parameter<'_>],
+        limit: Duration,
+    ) -> Result<Option<T>, Failure> {
+        let Some(json) = self.query_text(sql, parameters, limit).await? else {
+            return Ok(None);
+        };
+        serde_json::from_str(&json).map_err(|error| {
+            let reason = "the server's answer to a query is invalid";
+            let disconnect = Disconnect::new(DisconnectKind::ProtocolError, reason);
+            Failure::Disconnected(disconnect.with_detail(error))
+        })
+    }
+
     async fn query_text(
         &self,
         sql: &str,
-        parameters: &[(&(dyn ToSql + Sync), Type)],
+        parameters: &[Parameter<'_>],
+        limit: Duration,
     ) -> Result<Option<String>, Failure> {
         let query = self.client.query_typed(sql, parameters);
-        let rows = self.answer(query, ANSWER_TIMEOUT).await?;
+        let rows = self.answer(query, limit).await?;
         Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
     }
 

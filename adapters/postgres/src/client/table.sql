@@ -16,6 +16,9 @@ SELECT json_build_object(
     SELECT json_build_object(
       'name', attname,
       'type_name', format_type(b.oid, -1),
+      'stored_type', format_type(b.oid, greatest(atttypmod, t.typtypmod)),
+      'has_equality', EXISTS (SELECT FROM pg_opclass WHERE opcintype = b.oid AND opcdefault
+        AND opcmethod = (SELECT oid FROM pg_am WHERE amname = 'btree')),
       'kind', (SELECT proname FROM pg_proc WHERE oid = coalesce(e.typoutput, b.typoutput)),
       'is_array', e.oid IS NOT NULL,
       'is_required', attnotnull,
@@ -49,9 +52,12 @@ SELECT json_build_object(
     ORDER BY attnum),
   'indexes', ARRAY(
     SELECT json_build_object(
+      'id', indexrelid::int8,
       'name', (SELECT relname FROM pg_class WHERE oid = indexrelid),
       'is_unique', indisunique,
       'is_immediate', indimmediate,
+      -- Servers before version 15 lack this column.
+      'matches_nulls', to_jsonb(pg_index) -> 'indnullsnotdistinct' IS NOT DISTINCT FROM 'true',
       'is_plain', indisvalid AND indexprs IS NULL AND indpred IS NULL,
       'columns', ARRAY(
         SELECT attname FROM pg_attribute

@@ -28,7 +28,7 @@ pub(crate) struct Row {
     values: Vec<(usize, Option<Range<usize>>)>,
     /// Whether the message has a field for which the table has no column.
     pub(crate) has_unknown_field: bool,
-    /// Whether such a field had a column earlier.
+    /// Whether the route has stored such a field earlier.
     pub(crate) has_lost_field: bool,
 }
 

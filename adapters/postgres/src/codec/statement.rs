@@ -14,8 +14,10 @@ use super::table::{Column, Index, Table, TypeKind, quote, quote_all};
 pub(crate) struct Statement<'a> {
     pub(crate) sql: String,
     pub(crate) parameters: Vec<Vec<Option<&'a str>>>,
+    /// The position in the table of each parameter's column.
+    pub(crate) positions: Vec<usize>,
     pub(crate) rows: usize,
-    /// Whether the rows that the statement does not insert are duplicates.
+    /// Whether the statement skips the rows whose key exists.
     pub(crate) skips_duplicates: bool,
     /// Whether the statement has a copy of a column's default, which a migration could outdate.
     pub(crate) repeats_defaults: bool,
@@ -141,7 +143,8 @@ pub(crate) fn statements<'a>(
         };
         statements.push(Statement {
             sql,
-            parameters: positions.map(values_of).collect(),
+            parameters: positions.clone().map(values_of).collect(),
+            positions: positions.collect(),
             rows: run.len(),
             skips_duplicates,
             repeats_defaults: targets.iter().any(|target| target.default().is_some()),
@@ -198,18 +201,20 @@ fn insert_into(table: &Table, targets: &[Target<'_>]) -> String {
 
 /// Returns the select list that turns the parameters into rows.
 fn values(targets: &[Target<'_>]) -> String {
-    let values = targets.iter().zip(1..).map(|(target, number)| {
-        let column = target.column;
-        // The types without a time zone would ignore an offset. The transaction's zone is UTC.
-        let cast = match (column.kind, column.is_array) {
-            (TypeKind::Timestamp, false) => "timestamptz",
-            (TypeKind::Timestamp, true) => "timestamptz[]",
-            _ if column.type_name == "time without time zone" => "timetz AT TIME ZONE 'UTC'",
-            _ => &column.type_name,
-        };
-        format!("unnest(${number})::{cast}")
-    });
+    let values = zip(targets, 1..).map(|(target, number)| unnest(target.column, number));
     Vec::from_iter(values).join(",")
+}
+
+/// Returns the expression that turns the parameter `number` into the values of a column.
+pub(super) fn unnest(column: &Column, number: usize) -> String {
+    // The types without a time zone would ignore an offset. The transaction's zone is UTC.
+    let cast = match (column.kind, column.is_array) {
+        (TypeKind::Timestamp, false) => "timestamptz",
+        (TypeKind::Timestamp, true) => "timestamptz[]",
+        _ if column.type_name == "time without time zone" => "timetz AT TIME ZONE 'UTC'",
+        _ => &column.type_name,
+    };
+    format!("unnest(${number})::{cast}")
 }
 
 /// Returns a target for `ON CONFLICT` that covers only indexes which `row` fills.

@@ -34,7 +34,7 @@ pub(crate) struct Table {
     pub(crate) ancestors: Vec<u32>,
     pub(crate) columns: Vec<Column>,
     pub(crate) indexes: Vec<Index>,
-    /// The columns that were renamed or dropped while the route ran. See [`Self::columns_lost_in`].
+    /// The columns that the route has filled, and that were then renamed or dropped.
     #[serde(skip)]
     pub(crate) lost_columns: Vec<String>,
 }
@@ -45,6 +45,10 @@ pub(crate) struct Column {
     pub(crate) name: String,
     /// The type in SQL, without its domain and its length. A cast to those would truncate text.
     pub(crate) type_name: String,
+    /// The same with its length or precision, to which a stored value is padded or rounded.
+    pub(crate) stored_type: String,
+    /// Whether the type has a B-tree operator class of its own, and with it `=`.
+    pub(crate) has_equality: bool,
     /// The kind of the type, or of its elements.
     pub(crate) kind: TypeKind,
     pub(crate) is_array: bool,
@@ -86,12 +90,16 @@ pub(crate) enum TypeKind {
 }
 
 /// A unique index, or the index of an exclusion constraint.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
 pub(crate) struct Index {
+    pub(crate) id: u32,
     pub(crate) name: String,
     pub(crate) is_unique: bool,
     /// False for a deferrable constraint, which `ON CONFLICT` does not support.
     pub(crate) is_immediate: bool,
+    /// Whether the index has `NULLS NOT DISTINCT`.
+    pub(crate) matches_nulls: bool,
     /// Whether the index is valid, and has neither expressions nor a condition.
     pub(crate) is_plain: bool,
     /// The indexed columns, including those that its expressions read.
@@ -132,19 +140,6 @@ impl Index {
 }
 
 impl Table {
-    /// Returns the columns that a field could fill in this table or an earlier one, and that `newer`
-    /// lacks.
-    pub(crate) fn columns_lost_in(&self, newer: &Self) -> Vec<String> {
-        self.columns
-            .iter()
-            .filter(|column| column.takes_field())
-            .map(|column| &column.name)
-            .chain(&self.lost_columns)
-            .filter(|name| newer.position(name).is_none())
-            .cloned()
-            .collect()
-    }
-
     /// Returns the quoted name with its schema.
     pub(crate) fn sql_name(&self) -> String {
         quote_all([&self.schema, &self.name], ".")

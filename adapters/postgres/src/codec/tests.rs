@@ -9,6 +9,7 @@ use super::statement::statements;
 use super::table::{Column, Mismatch, Table};
 use super::value::{ValueError, from_json};
 use crate::config::tests::sink;
+use crate::state::filled_columns::FilledColumns;
 
 fn convert(kind: &str, json: &str) -> Result<String, ValueError> {
     let column = json!({ "kind": kind.trim_end_matches("[]"), "is_array": kind.ends_with("[]") });
@@ -49,15 +50,16 @@ fn row_of(table: &Table, payload: &'static str, key: &[String]) -> Result<Row, R
 
 #[test]
 fn field_is_lost_when_its_column_is_renamed_or_dropped() {
-    let old = table(&[]);
+    let mut filled = FilledColumns::default();
+    filled.record("a");
+    assert!(filled.lost_in(&table(&[])).is_empty());
     let mut new = table(&[]);
-    assert!(old.columns_lost_in(&new).is_empty());
     new.columns[1].name = "renamed".into();
     new.columns.truncate(3);
-    new.lost_columns = old.columns_lost_in(&new);
-    assert_eq!(new.lost_columns, ["a", "unit"]);
-    assert_eq!(new.columns_lost_in(&new), ["a", "unit"]);
-    assert_eq!(new.columns_lost_in(&old), ["renamed"]);
+    new.lost_columns = filled.lost_in(&new);
+    assert_eq!(new.lost_columns, ["a"]);
+    filled.accept_loss();
+    assert!(filled.lost_in(&new).is_empty());
     for (payload, is_lost) in [(r#"{"b":1,"A":1}"#, true), (r#"{"b":1,"c":1}"#, false)] {
         assert_eq!(row_of(&new, payload, &[]).unwrap().has_lost_field, is_lost);
     }

@@ -1,6 +1,7 @@
 //! The task of a route, which has a connection of its own, so that a locked table stops no other.
 
 mod outbox;
+mod transaction;
 mod writer;
 
 use std::sync::Arc;

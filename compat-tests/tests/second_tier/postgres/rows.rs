@@ -206,6 +206,61 @@ async fn only_an_index_that_the_message_fills_finds_duplicates() {
 }
 
 #[tokio::test]
+async fn skipped_row_that_differs_is_dead_lettered() {
+    let columns = "k int, total numeric(5,1), doc json, place point, note text, time timestamptz";
+    let db = Postgres::start(&format!(
+        "CREATE TABLE plain ({columns}, PRIMARY KEY (k));
+         CREATE FUNCTION shout() RETURNS trigger LANGUAGE plpgsql
+         AS 'BEGIN NEW.note = upper(NEW.note); RETURN NEW; END';
+         CREATE TRIGGER shout BEFORE INSERT ON plain FOR EACH ROW EXECUTE FUNCTION shout();
+         CREATE TABLE deferred ({columns}, UNIQUE (k) INITIALLY DEFERRED);
+         CREATE TABLE partial ({columns});
+         CREATE UNIQUE INDEX ON partial (abs(k)) WHERE k > 0;
+         CREATE TABLE computed ({columns}, PRIMARY KEY (k));
+         CREATE TABLE unread ({columns}, PRIMARY KEY (k));
+         REVOKE SELECT ON unread FROM gateway"
+    ))
+    .await;
+    let stamped = r#"transform = 'json.merge({"time": received_at})'"#;
+    let computed = "to.columns = { k = 'json.k', total = 'json.?total', time = 'received_at' }";
+    let tables = [
+        ("plain", stamped),
+        ("deferred", ""),
+        ("partial", ""),
+        ("computed", computed),
+        ("unread", ""),
+    ];
+    let builder = routes(db.address, &tables);
+    let report = builder.stdout_of("check --connect");
+    assert_eq!(report.matches("GRANT SELECT").count(), 1, "{report}");
+    let gateway = builder.start().await;
+    let payloads = [
+        r#"{"k": 1, "total": 10.04, "doc": {"a": 1, "b": 2}, "place": "(1,2)"}"#,
+        r#"{"k": 2, "total": 5, "note": "changed by the trigger"}"#,
+        r#"{"k": 1, "total": "10", "doc": {"b": 2, "a": 1.0}, "place": "1,2"}"#,
+        r#"{"k": 1, "total": 11}"#,
+        r#"{"k": 1}"#,
+        r#"{"k": 2, "total": null}"#,
+        r#"{"k": 3, "total": 7}"#,
+    ];
+    for (table, _) in tables {
+        let differing = if table == "unread" { 0 } else { 2 };
+        send(gateway.mqtt_port, table, &payloads).await;
+        let query = format!("SELECT k, total FROM {table} ORDER BY k");
+        expect_rows(&db, &query, &["1|10.0", "2|5.0", "3|7.0"]).await;
+        expect_count(&gateway, table, "dead_lettered", differing).await;
+        expect_count(&gateway, table, "duplicates_suppressed", 4 - differing).await;
+        send(gateway.mqtt_port, table, &payloads[2..]).await;
+        expect_count(&gateway, table, "dead_lettered", 2 * differing).await;
+        expect_count(&gateway, table, "duplicates_suppressed", 9 - 2 * differing).await;
+    }
+    gateway
+        .wait_for_page("/api/v1/deadletters", "other values", TIMEOUT)
+        .await;
+    gateway.assert_counters_balance().await;
+}
+
+#[tokio::test]
 async fn changes_of_the_table_and_the_route_cost_no_message() {
     let db = Postgres::start("CREATE TABLE a (n int); CREATE TABLE b (temp int)").await;
     let gateway = routes(db.address, &[("a", ""), ("b", "to.columns.tmep = 'json'")])
@@ -216,18 +271,26 @@ async fn changes_of_the_table_and_the_route_cost_no_message() {
         ("ALTER TABLE a ALTER n TYPE bigint", r#"{"n": 3000000000}"#),
         ("ALTER TABLE a ALTER n TYPE numeric", r#"{"n": 1.5}"#),
         ("ALTER TABLE a ADD m int", r#"{"m": 1}"#),
-        ("ALTER TABLE a DROP m", r#"{"n": 2, "m": 1}"#),
+        ("ALTER TABLE a DROP m", r#"{"n": 2}"#),
     ];
     for ((change, payload), count) in changes.into_iter().zip(1..) {
         db.sql(change).await;
         send(gateway.mqtt_port, "a", &[payload]).await;
         expect_count(&gateway, "a", "delivered", count).await;
     }
+    // The route waits for a column that it has filled, until that is back or a reload runs.
+    send(gateway.mqtt_port, "a", &[r#"{"n": 3, "m": 3}"#]).await;
     gateway
         .wait_for_page("/api/v1/status", "column_lost", TIMEOUT)
         .await;
+    db.sql("ALTER TABLE a ADD m int").await;
+    expect_rows(&db, "SELECT m FROM a WHERE n = 3", &["3"]).await;
+    db.sql("ALTER TABLE a RENAME m TO other").await;
+    send(gateway.mqtt_port, "a", &[r#"{"n": 4, "m": 4}"#]).await;
+    expect_status(&gateway, "a", "renamed or dropped").await;
     send(gateway.mqtt_port, "b", &["21"]).await;
     expect_status(&gateway, "b", "has no column").await;
     gateway.reload_with("tmep", "temp").await;
     expect_rows(&db, "TABLE b", &["21"]).await;
+    expect_rows(&db, "SELECT n, other FROM a WHERE n = 4", &["4|"]).await;
 }

@@ -316,6 +316,7 @@ fn route(
         name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
         response_evaluator: expressions::compile_outcome(draft, out),
         column_evaluator: column_evaluator.map(|pipeline| pipeline as Arc<dyn ColumnEvaluator>),
+        arrival_columns: pipeline.map_or_else(Vec::new, |pipeline| pipeline.arrival_columns()),
         topic_mapping: options.topic_mapping,
         add_client_headers: options
             .add_client_headers

@@ -380,11 +380,11 @@ alarms! {
     .lasting(600),
     ColumnLost = warning(
         "column_lost",
-        "A route no longer stores a field, because its column was renamed or dropped.",
-        "Restore the column, or name the columns to fill in `to.columns`. If the field is not \
-         needed, a restart ends this alarm.",
+        "A route waits, because its messages have a field whose column was renamed or dropped.",
+        "Restore the column. To continue without the field, or after changing the route, run \
+         `weida-gateway reload`.",
     )
-    .lasting(600),
+    .lasting(60),
     MessagesDropped = warning(
         "messages_dropped",
         "A route, listener, socket or queue has [lost messages](#lost-messages).",

@@ -4,6 +4,7 @@
 //! the table unless the catalogue was read after its arrival, since a migration may make it fit.
 
 mod evidence;
+mod lost_columns;
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -12,8 +13,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use weida_engine::adapter::{Incident, IncidentKind, RouteEndSpec};
+use weida_engine::adapter::{Incident, Reloads, RouteEndSpec};
 use weida_engine::message::json::is_json;
 use weida_engine::message::payload::compression;
 use weida_engine::metrics::Gauge;
@@ -25,6 +27,7 @@ use weida_engine::{
 use weida_net::{Disconnect, DisconnectKind, OpenConnection, Progress, SlowStart};
 
 use super::outbox::{Batch, Outbox};
+use super::transaction::{Skipped, Transaction};
 use crate::client::connection::{ANSWER_TIMEOUT, Connection};
 use crate::client::error::{ErrorClass, Failure, READ_ONLY, ServerError, UniqueViolation};
 use crate::codec::row::{Row, RowError};
@@ -34,6 +37,7 @@ use crate::config::SinkConfig;
 use crate::remedy;
 use crate::state::batch_size::BatchSize;
 use crate::state::duplicates::DuplicateShare;
+use crate::state::filled_columns::FilledColumns;
 
 /// How often the catalogue is read. This also shows whether an idle connection is alive.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
@@ -57,11 +61,11 @@ pub(super) async fn stop_requested(link: OpenConnection<'_>) -> Disconnect {
     }
 }
 
-/// The data that a route's commits have left out.
+/// The data that a route's table has no place for.
 #[derive(Debug, Default)]
 pub(crate) struct Omissions {
     pub(crate) duplicates: DuplicateShare,
-    /// Counts the batches with a field whose column is gone.
+    /// Counts the checks for a column that is gone, while the route waits for it.
     pub(crate) lost_fields: Option<Incident>,
 }
 
@@ -75,6 +79,8 @@ pub(crate) struct Writer {
     table: Option<Arc<Table>>,
     /// The last table that suited the route, on any connection.
     last_table: Arc<Table>,
+    filled: FilledColumns,
+    reloaded: watch::Receiver<()>,
     refresh_at: Instant,
     /// The time from which a field without a column causes a refresh.
     recheck_at: Instant,
@@ -91,7 +97,11 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(handle: SinkHandle, end: &RouteEndSpec<SinkConfig>) -> Self {
+    pub(crate) fn new(
+        handle: SinkHandle,
+        end: &RouteEndSpec<SinkConfig>,
+        reloads: &Reloads,
+    ) -> Self {
         handle.set_has_own_window(end.spec.allows_own_window);
         let max_batch_bytes = MAX_BATCH_BYTES.min(end.spec.settings.buffer_bytes / BUFFER_DIVISOR);
         let now = Instant::now();
@@ -102,6 +112,8 @@ impl Writer {
             config: end.config.clone(),
             table: None,
             last_table: Arc::default(),
+            filled: FilledColumns::default(),
+            reloaded: reloads.subscribe(),
             refresh_at: now,
             recheck_at: now,
             last_received: None,
@@ -154,10 +166,15 @@ impl Writer {
             }
             self.wait_for_witness().await?;
             let refresh = sleep_until(self.refresh_at);
+            let mut reloaded = self.reloaded.clone();
             tokio::select! {
                 biased;
                 disconnect = stop_requested(link) => return Err(disconnect),
                 disconnect = connection.closed() => return Err(disconnect),
+                Ok(()) = reloaded.changed() => {
+                    self.refresh_at = Instant::now();
+                    continue;
+                }
                 result = self.wait_for_message() => result?,
                 () = refresh => continue,
             }
@@ -179,6 +196,10 @@ impl Writer {
     /// Reads the catalogue, and returns whether the table has changed.
     async fn refresh(&mut self, connection: &Connection) -> Result<bool, Disconnect> {
         let name = quote_all(self.config.table_path(), ".");
+        if self.reloaded.has_changed().unwrap_or(false) {
+            self.reloaded.mark_unchanged();
+            self.filled.accept_loss();
+        }
         let started_at = Instant::now();
         let result = connection.table(&name).await;
         let interval = RECHECK_INTERVAL.max(started_at.elapsed() * RECHECK_FACTOR);
@@ -199,25 +220,31 @@ impl Writer {
             }
             Err(Failure::Disconnected(disconnect)) => return Err(disconnect),
         };
-        let reason = problem.map_text(|problem| format!("the table {name} {problem}"));
+        self.wait_for_table(&problem.map_text(|problem| format!("the table {name} {problem}")));
+        Ok(true)
+    }
+
+    /// Returns all messages to the route, and takes no others until the table suits it.
+    fn wait_for_table(&mut self, reason: &Reason) {
         self.table = None;
         self.refresh_at = Instant::now() + WAITING_INTERVAL;
         self.handle
             .set_state(ConnectionState::Reconnecting(reason.clone()));
-        self.return_unsent(|_| true, &reason);
-        Ok(true)
+        self.return_unsent(|_| true, reason);
     }
 
     /// Records a table that suits the route, and returns whether it has changed.
     fn set_table(&mut self, mut table: Table) -> bool {
-        table.lost_columns = self.last_table.columns_lost_in(&table);
+        table.lost_columns = self.filled.lost_in(&table);
+        if self.omissions.lock().lost_fields.is_some() && table == *self.last_table {
+            self.wait_for_lost_columns();
+            return false;
+        }
         self.refresh_at = Instant::now() + REFRESH_INTERVAL;
         if self.table.as_deref() == Some(&table) {
             return false;
         }
-        if table.lost_columns != self.last_table.lost_columns {
-            self.omissions.lock().lost_fields = None;
-        }
+        self.omissions.lock().lost_fields = None;
         self.last_table = Arc::new(table);
         self.table = Some(Arc::clone(&self.last_table));
         self.outbox.discard_rows();
@@ -306,6 +333,11 @@ impl Writer {
         if batch.is_empty() {
             return Ok(());
         }
+        if batch.iter().any(|(_, row)| row.has_lost_field) {
+            self.outbox.put_back(batch);
+            self.wait_for_lost_columns();
+            return Ok(());
+        }
         let rows = Vec::from_iter(batch.iter().map(|(_, row)| row));
         let statements = statements(&rows, &table, &self.config.key);
         // A migration may have changed a default since the catalogue was read.
@@ -321,23 +353,36 @@ impl Writer {
         }
         let in_flight = InFlight::new(link.status.broker().in_flight(), rows.len());
         let started_at = Instant::now();
+        let arrival_columns = self.route.arrival_columns.clone();
+        let transaction = Transaction {
+            connection,
+            table: &table,
+            rows: &rows,
+            arrival_columns: &arrival_columns,
+            limit: self.answer_timeout,
+        };
         let result = tokio::select! {
             biased;
-            result = connection.write(&statements, self.answer_timeout) => result,
+            result = transaction.write(&statements) => result,
             never = self.prepare_next_batch() => match never {},
         };
         drop(in_flight);
         match result {
-            Ok(duplicates) => {
+            Ok(None) => {
+                self.batch_size.record_refusal(rows.len());
+                self.outbox.put_back(batch);
+                Ok(())
+            }
+            Ok(Some(skipped)) => {
                 let bytes = rows.iter().map(|row| row.bytes()).sum();
                 self.batch_bytes.record(bytes, Instant::now());
                 self.batch_size.record_commit(rows.len());
                 self.allow_for(started_at.elapsed());
                 self.has_committed = true;
-                if rows.iter().any(|row| row.has_lost_field) {
-                    self.report_lost_fields(&table);
+                for position in statements.iter().flat_map(|statement| &statement.positions) {
+                    self.filled.record(&table.columns[*position].name);
                 }
-                self.committed(batch, duplicates);
+                self.committed(batch, skipped);
                 Ok(())
             }
             Err(Failure::Refused(error)) => {
@@ -357,23 +402,15 @@ impl Writer {
         self.answer_timeout = (last * 2).clamp(ANSWER_TIMEOUT, Progress::MAX_DELAY);
     }
 
-    fn report_lost_fields(&self, table: &Table) {
-        let mut omissions = self.omissions.lock();
-        let incident = omissions.lost_fields.get_or_insert_with(|| Incident {
-            kind: IncidentKind::ColumnLost,
-            subject: self.route.name.as_str().into(),
-            message: Reason::from(format!(
-                "fields are no longer stored, because columns of the table {} were renamed or \
-                 dropped: {}",
-                table.sql_name(),
-                quote_all(&table.lost_columns, ", ")
-            )),
-            count: 0,
-        });
-        incident.count += 1;
-    }
-
-    fn acknowledge(&self, batch: &Batch, duplicates: u64) {
+    /// Reports the outcomes of a batch: a row is stored, a duplicate, or rejected because it
+    /// differs.
+    fn acknowledge(&self, mut batch: Batch, skipped: Skipped) {
+        let duplicates = skipped.rows.saturating_sub(skipped.differing.len() as u64);
+        for (removed, (position, reason)) in skipped.differing.into_iter().enumerate() {
+            let (delivery, _) = batch.remove(position - removed);
+            self.handle
+                .fail(delivery.id, Outcome::Refused(Refusal::Rejected), reason);
+        }
         let deliveries = batch.iter().map(|(delivery, _)| delivery);
         // The gateway's own resends say nothing about the index.
         let resent = deliveries
@@ -436,8 +473,25 @@ impl Writer {
         };
         let batch = self.outbox.pop(1, usize::MAX);
         let (delivery, row) = &batch[0];
-        if index.is_some_and(|index| row.fills(&index, table)) {
-            self.acknowledge(&batch, 1);
+        if let Some(index) = index.filter(|index| row.fills(index, table)) {
+            let transaction = Transaction {
+                connection,
+                table,
+                rows: &[row],
+                arrival_columns: &self.route.arrival_columns,
+                limit: self.answer_timeout,
+            };
+            match transaction.compare_refused(&index).await {
+                Ok(skipped) => self.acknowledge(batch, skipped),
+                Err(Failure::Refused(error)) => {
+                    self.outbox.put_back(batch);
+                    self.return_unsent(|_| true, &Reason::from(error.text).or_remedy(error.remedy));
+                }
+                Err(Failure::Disconnected(disconnect)) => {
+                    self.outbox.put_back(batch);
+                    return Err(disconnect);
+                }
+            }
         } else if error.class == ErrorClass::BadValue {
             if let Some(position) = row.position_quoted_in(&error.text) {
                 let column = quote(&table.columns[position].name);

@@ -12,6 +12,7 @@ use weida_net::Disconnect;
 
 use super::Writer;
 use crate::routes::sink::outbox::Batch;
+use crate::routes::sink::transaction::Skipped;
 
 /// The most later rows that are tried.
 const MAX_WITNESSES: usize = 16;
@@ -38,12 +39,12 @@ impl Writer {
     }
 
     /// Acknowledges a batch, and retries the suspects if it has stored a row.
-    pub(super) fn committed(&mut self, batch: Batch, duplicates: u64) {
-        if self.outbox.suspects.is_empty() || duplicates >= batch.len() as u64 {
-            return self.acknowledge(&batch, duplicates);
+    pub(super) fn committed(&mut self, batch: Batch, skipped: Skipped) {
+        if self.outbox.suspects.is_empty() || skipped.rows >= batch.len() as u64 {
+            return self.acknowledge(batch, skipped);
         }
         if self.config.key.is_empty() {
-            self.acknowledge(&batch, duplicates);
+            self.acknowledge(batch, skipped);
         } else {
             // A suspect may be stored after all, and must not replace a newer value.
             self.outbox.put_back(batch);

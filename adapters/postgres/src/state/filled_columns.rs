@@ -1,0 +1,36 @@
+//! Remembers which columns a route has filled, to notice when one of them disappears.
+
+use std::collections::BTreeSet;
+
+use crate::codec::table::Table;
+
+/// The names of the columns in which a route has stored a value.
+#[derive(Debug, Default)]
+pub(crate) struct FilledColumns {
+    names: BTreeSet<String>,
+    /// Whether a reload has run since the catalogue was last read.
+    accepts_loss: bool,
+}
+
+impl FilledColumns {
+    pub(crate) fn record(&mut self, name: &str) {
+        if !self.names.contains(name) {
+            self.names.insert(name.to_owned());
+        }
+    }
+
+    /// Makes the route continue without the columns that the table lacks when it is read next.
+    pub(crate) const fn accept_loss(&mut self) {
+        self.accepts_loss = true;
+    }
+
+    /// Returns the filled columns that `table` lacks.
+    pub(crate) fn lost_in(&mut self, table: &Table) -> Vec<String> {
+        let is_lost = |name: &String| table.position(name).is_none();
+        if std::mem::take(&mut self.accepts_loss) {
+            self.names.retain(|name| !is_lost(name));
+        }
+        let lost = self.names.iter().filter(|name| is_lost(name));
+        lost.cloned().collect()
+    }
+}
