@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 use weida_engine::access::account::{Account, Claim, Priority, Resource};
 use weida_engine::access::auth::ClientInfo;
+use weida_engine::store::StoreSpace;
 use weida_engine::{Principal, Reason, Untrusted};
 
 use super::context::ServerContext;
@@ -31,6 +32,8 @@ const EVICTION_PAUSE: Duration = Duration::from_millis(100);
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 /// Ending a session with fewer bytes in the store does not help the store.
 const MIN_STORED_BYTES: usize = 1 << 10;
+/// Freeing less does not help a store that is limited by its disk.
+const MIN_DISK_RELIEF_BYTES: u64 = 8 << 20;
 /// The most sessions that one claim evicts for memory, which may show as free only when it is
 /// measured again.
 const MAX_MEMORY_EVICTIONS: usize = 16;
@@ -144,8 +147,9 @@ impl ServerContext {
     fn relief_bytes(&self, shortage: Shortage) -> usize {
         match shortage {
             Shortage::Store => {
-                let (size, _) = self.store_size_and_free().unwrap_or_default();
-                usize::try_from(size / 100).unwrap_or(usize::MAX)
+                let space = self.sessions.journal().space();
+                let bytes = space.map_or(u64::MAX, store_relief_bytes);
+                usize::try_from(bytes).unwrap_or(usize::MAX)
             }
             // All accounts report the same figure.
             Shortage::Memory => {
@@ -200,18 +204,31 @@ impl ServerContext {
         self.metrics.sessions_evicted.add(1);
     }
 
-    /// Returns the bytes that the store can hold, and how many of them are free.
-    fn store_size_and_free(&self) -> Option<(u64, u64)> {
-        let space = self.sessions.journal().space()?;
-        let below_limit = space.max_bytes.saturating_sub(space.bytes);
-        let free = below_limit.min(space.available_disk_bytes);
-        Some((space.bytes + free, free))
-    }
-
     fn is_store_nearly_full(&self) -> bool {
-        self.store_size_and_free()
-            .is_some_and(|(size, free)| free < size / 100 * MIN_FREE_PERCENT)
+        self.sessions.journal().space().is_some_and(|space| {
+            let (size, free) = size_and_free(space);
+            free < size / 100 * MIN_FREE_PERCENT
+        })
     }
+}
+
+/// Returns the bytes that the store can hold, and how many of them are free.
+fn size_and_free(space: StoreSpace) -> (u64, u64) {
+    let below_limit = space.max_bytes.saturating_sub(space.bytes);
+    let free = below_limit.min(space.available_disk_bytes);
+    (space.bytes + free, free)
+}
+
+/// Returns the least that is worth freeing in the store.
+fn store_relief_bytes(space: StoreSpace) -> u64 {
+    let (size, _) = size_and_free(space);
+    // The store's own users stop earlier. So another program has filled the disk, and would take
+    // whatever is freed.
+    if space.available_disk_bytes < size / 50 {
+        return u64::MAX;
+    }
+    // On a crowded disk the store can be tiny, and a part of it makes no difference.
+    (size / 100).max(MIN_DISK_RELIEF_BYTES.min(space.max_bytes / 100))
 }
 
 /// Returns whether ending `session` frees some of `resource`.
@@ -374,4 +391,23 @@ fn evict_absent_for(
         }
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_that_another_program_fills_is_no_reason_to_evict() {
+        let relief = |bytes, available_disk_bytes| {
+            store_relief_bytes(StoreSpace {
+                bytes,
+                max_bytes: 1_000_000_000,
+                available_disk_bytes,
+            })
+        };
+        assert_eq!(relief(1_000_000_000, 1 << 40), 10_000_000);
+        assert_eq!(relief(1_000_000, 50_000), MIN_DISK_RELIEF_BYTES);
+        assert_eq!(relief(500_000_000, 0), u64::MAX);
+    }
 }
