@@ -463,6 +463,14 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
                 // Make the publisher yield so that the members' drivers can run.
                 self.result.congested = true;
             }
+            Dispatch::AwaitsStore => {
+                self.result.matched += 1;
+                self.result.store_wait = Some(StoreWait {
+                    journal: Arc::clone(&group.journal),
+                    commit,
+                    bytes: message.cost(),
+                });
+            }
             Dispatch::Dropped | Dispatch::TooLarge => {
                 self.result.matched += 1;
             }

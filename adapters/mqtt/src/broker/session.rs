@@ -408,6 +408,18 @@ impl Session {
         Ok(pushed.commit)
     }
 
+    /// Takes a copy for which the queue of a shared subscription has no room, or returns it.
+    /// `sender_waits` is whether the sender of the new message waits for the token.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    pub(crate) fn try_store(
+        self: &Arc<Self>,
+        copy: MessageCopy,
+        sender_waits: bool,
+    ) -> Result<(EnqueueResult, JournalToken), MessageCopy> {
+        let pushed = self.outbound().try_store(copy, sender_waits)?;
+        Ok(self.wake_for(pushed, None))
+    }
+
     /// Ends the session under the `EndSession` overflow policy, so that the client notices the
     /// loss.
     fn overflow(&self) {

@@ -46,7 +46,7 @@ pub struct ListenerMqtt {
     pub queue_messages: Option<Count<1, 1_000_000>>,
     /// Maximum total size of the QoS 1 and 2 messages in one session's queue. A message counts with its
     /// topic, its properties and 64 bytes. By default, a stored session is limited only by its share of the
-    /// store. Other sessions and shared subscriptions have 8 MiB.
+    /// store. Other sessions have 8 MiB.
     pub queue_bytes: Option<Size<KIB, GIB>>,
     /// The overflow policy of a full queue.
     pub queue_full: QueueFull,

@@ -2,7 +2,8 @@
 //!
 //! A publish locks only the groups that it matches. A message is either in one member's queue or in
 //! the group's queue, where it waits until a member has space in its send window. Messages that a
-//! member leaves unacknowledged return to the front of the group's queue.
+//! member leaves unacknowledged return to the front of the group's queue. If that overflows, its oldest
+//! messages go to members with stored sessions.
 
 mod group;
 mod member;

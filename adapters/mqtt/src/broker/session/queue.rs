@@ -360,6 +360,30 @@ impl OutboundQueue {
         })
     }
 
+    /// Queues a QoS 1 or 2 copy in a stored session, whether or not its client is connected. Returns
+    /// the copy instead of applying the overflow policy.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    pub(super) fn try_store(
+        &mut self,
+        mut copy: MessageCopy,
+        sender_waits: bool,
+    ) -> Result<PushResult, MessageCopy> {
+        let fits = !self.has_ended() && self.blocked.is_empty() && self.fits(copy.message.cost());
+        if !fits || !(self.reserve_or_spill(&mut copy) || self.overdraw(&mut copy, sender_waits)) {
+            return Err(copy);
+        }
+        // Without its state in memory, the copy can be spilled. No other member gets it any more.
+        copy.share = None;
+        copy.mark_overdue();
+        let enqueued = if copy.lacks_memory {
+            EnqueueResult::AwaitsStore
+        } else {
+            EnqueueResult::Queued
+        };
+        let commit = self.append(copy);
+        Ok(self.pushed(enqueued, commit))
+    }
+
     #[expect(clippy::result_large_err, reason = "returns the argument")]
     fn push_qos0(
         &mut self,

@@ -282,3 +282,31 @@ async fn files_in_flight_leave_the_memory_to_other_clients() {
         }
     }
 }
+
+#[tokio::test]
+async fn shared_subscription_overflows_to_its_absent_member_in_order() {
+    // The messages exceed the memory in the first case, and the group's 8 MiB in the second.
+    for (memory_bytes, bytes) in [(256 << 10, 100_000), (256 << 20, 400_000)] {
+        let mut config = config();
+        config.limits.max_held_bytes = Size::new(memory_bytes);
+        let disk = Disk::new();
+        let mut server = TestServer::with_disk(config.clone(), &disk).await;
+        visit(&server, "worker", "$share/workers/jobs").await;
+        let mut office = server.client("office").await;
+        for number in 0..30 {
+            let job = vec![number; bytes];
+            office.publish("jobs", &job, QoS::AtLeastOnce).await;
+        }
+        for _ in 0..30 {
+            assert_eq!(office.puback().await.1, ReasonCode::Success);
+        }
+        server.kill().await;
+        let server = TestServer::with_disk(config, &disk).await;
+        let mut worker = Client::connect(server.addr, options("worker")).await;
+        for number in 0..30 {
+            let job = worker.next_message().await;
+            assert_eq!(job.payload[0], number);
+            worker.acknowledge(&job).await;
+        }
+    }
+}

@@ -1,5 +1,7 @@
 //! Member selection and dispatch for one shared subscription.
 
+mod overflow;
+
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -13,8 +15,8 @@ use crate::broker::router::PublishContext;
 use crate::broker::session::message::Message;
 use crate::broker::session::stored_key::{QueueId, StoredKey};
 use crate::broker::session::{
-    AwaitedQueue, HeldCopy, JournalToken, Line, MessageCopy, Persister, Reader, Session,
-    SharedQueue, Subscription,
+    AwaitedQueue, EnqueueResult, HeldCopy, Journal, JournalToken, Line, MessageCopy, Persister,
+    Reader, Session, SharedQueue, Subscription,
 };
 use crate::broker::settlement::{DeliveryTicket, FanOutTracker, QueueOutcome, Recipient};
 use crate::codec::{QoS, TopicFilter};
@@ -38,6 +40,7 @@ pub(crate) struct ShareGroup {
     metrics: Arc<ListenerMetrics>,
     /// Key of the group's rows in the store.
     store_key: StoredKey,
+    pub(in crate::broker::router) journal: Arc<dyn Journal>,
     state: Mutex<ShareState>,
     /// Whether the queue is non-empty. Lets members skip the lock.
     has_queued: AtomicBool,
@@ -48,6 +51,8 @@ struct ShareState {
     members: Vec<Subscription>,
     /// Index of the next member in round-robin order.
     next: usize,
+    /// The same for the copies that overflow the queue.
+    next_stored: usize,
     queue: ShareQueue,
     /// Whether a route waits for space because the full queue rejected its message.
     is_route_waiting: bool,
@@ -64,6 +69,8 @@ pub(crate) enum Dispatch {
     Assigned(u64),
     /// Queued until a member has space.
     Queued,
+    /// Queued beyond the memory budget. The publisher must pause until the copy is committed.
+    AwaitsStore,
     /// Dropped because of a limit.
     Dropped,
     /// It exceeds the Maximum Packet Size of every connected member.
@@ -89,12 +96,14 @@ impl ShareGroup {
             state: Mutex::new(ShareState {
                 members: Vec::new(),
                 next: 0,
+                next_stored: 0,
                 queue: ShareQueue::new(filter.as_str(), settings, persister),
                 is_route_waiting: false,
                 line: Weak::new(),
                 has_waited_out: false,
             }),
             store_key,
+            journal: Arc::clone(&settings.journal),
             has_queued: AtomicBool::new(false),
         }
     }
@@ -225,6 +234,9 @@ impl ShareGroup {
         // Do not evict a copy that the route still waits for, because its message would be
         // dead-lettered.
         let may_evict = !(outcome == QueueOutcome::Confirming && tracker.backpressure);
+        if outcome == QueueOutcome::Stored {
+            state.make_room(message);
+        }
         if !qos0 && state.queue.rejects(message.cost(), may_evict) {
             state.queue.record_full();
             tracker.record(QueueOutcome::Full);
@@ -247,7 +259,9 @@ impl ShareGroup {
         };
         let (dispatch, commit) = self.assign_or_drop(state, copy, context);
         match dispatch {
-            Dispatch::Assigned(_) | Dispatch::Queued => tracker.record(outcome),
+            Dispatch::Assigned(_) | Dispatch::Queued | Dispatch::AwaitsStore => {
+                tracker.record(outcome)
+            }
             Dispatch::Dropped => tracker.record(QueueOutcome::Dropped),
             Dispatch::TooLarge => tracker.confirmation(recipient, false).rejected(),
             Dispatch::NoMember => {}
@@ -313,6 +327,17 @@ impl ShareGroup {
         if state.members.is_empty() {
             return Ok((Dispatch::NoMember, JournalToken::COMMITTED));
         }
+        if !should_wait && !state.make_room(&copy.message) && state.queue.is_empty() {
+            self.update_has_queued(state);
+            let sender_waits = context.tracker.is_none_or(|tracker| tracker.confirm);
+            copy = match state.store_at_member(copy, sender_waits) {
+                Ok((EnqueueResult::AwaitsStore, commit)) => {
+                    return Ok((Dispatch::AwaitsStore, commit));
+                }
+                Ok((_, commit)) => return Ok((Dispatch::Queued, commit)),
+                Err(copy) => copy,
+            };
+        }
         self.enqueue(state, copy, should_wait)
     }
 
@@ -333,10 +358,9 @@ impl ShareGroup {
         let durable = has_durable_member(state);
         let (queued, commit) = if should_wait {
             (true, state.queue.try_push_back(copy, durable)?)
-        } else if state.has_responsive_member() {
-            state.queue.push_back(copy, durable, Reader::Reading)
         } else {
-            state.queue.push_back(copy, durable, Reader::Absent)
+            let reader = state.reader();
+            state.queue.push_back(copy, durable, reader)
         };
         self.has_queued.store(true, Ordering::Release);
         if was_empty {
@@ -537,6 +561,14 @@ impl ShareState {
                 && member.is_eligible(copy)
                 && member.session.outbound().is_draining()
         })
+    }
+
+    fn reader(&self) -> Reader {
+        if self.has_responsive_member() {
+            Reader::Reading
+        } else {
+            Reader::Absent
+        }
     }
 
     fn has_responsive_member(&self) -> bool {

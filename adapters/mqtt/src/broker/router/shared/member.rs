@@ -1,7 +1,7 @@
 //! Eligibility of a shared subscription's members for a message.
 
 use crate::broker::session::{
-    JournalToken, MessageCopy, OutboundQueue, ReceiverLimits, Subscription,
+    EnqueueResult, JournalToken, MessageCopy, OutboundQueue, ReceiverLimits, Subscription,
 };
 use crate::codec::{Encoder, PacketId, PublishRef, QoS, SubscriptionIds};
 
@@ -55,9 +55,36 @@ impl Subscription {
     #[expect(clippy::result_large_err, reason = "returns the argument")]
     pub(super) fn offer(
         &self,
-        mut copy: MessageCopy,
+        copy: MessageCopy,
         ready: Readiness,
     ) -> Result<JournalToken, MessageCopy> {
+        self.hand_over(copy, |copy| {
+            self.session.try_enqueue(copy, |outbound, copy| {
+                self.has_capacity(outbound, copy, ready)
+            })
+        })
+    }
+
+    /// Queues the copy for this member if its session is stored, even if its client is absent.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    pub(super) fn store(
+        &self,
+        copy: MessageCopy,
+        sender_waits: bool,
+    ) -> Result<(EnqueueResult, JournalToken), MessageCopy> {
+        if !self.is_durable() || !self.session.is_persistent() || !self.is_eligible(&copy) {
+            return Err(copy);
+        }
+        self.hand_over(copy, |copy| self.session.try_store(copy, sender_waits))
+    }
+
+    /// Applies this member's options to the copy, and passes it to `enqueue`.
+    #[expect(clippy::result_large_err, reason = "returns the argument")]
+    fn hand_over<T>(
+        &self,
+        mut copy: MessageCopy,
+        enqueue: impl FnOnce(MessageCopy) -> Result<T, MessageCopy>,
+    ) -> Result<T, MessageCopy> {
         if !self.is_authorized(&copy) {
             return Err(copy);
         }
@@ -66,10 +93,7 @@ impl Subscription {
         copy.retain = publish.retain && self.options.retain_as_published;
         copy.qos = qos.min(self.options.max_qos);
         copy.subscription_ids = self.id.into_iter().collect();
-        let accepted = self.session.try_enqueue(copy, |outbound, copy| {
-            self.has_capacity(outbound, copy, ready)
-        });
-        accepted.map_err(|mut copy| {
+        enqueue(copy).map_err(|mut copy| {
             // Reset this member's options before the copy is offered to the next one.
             copy.qos = qos;
             copy.retain = false;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use weida_engine::access::account::Priority;
 
 use super::ShareSettings;
+use crate::broker::session::message::Message;
 use crate::broker::session::{JournalToken, MessageCopy, Persister, QueueReservation, Reader};
 use crate::config::QueueFull;
 
@@ -176,6 +177,22 @@ impl ShareQueue {
             ticket.rejected();
         }
         self.discard(copy);
+    }
+
+    /// Returns whether `message` does not fit, and no configured limit says that it should not.
+    pub(super) fn overflows(&mut self, message: &Message, reader: Reader) -> bool {
+        let limits = &self.settings.queue;
+        if limits.is_size_limited || limits.is_count_limited {
+            return false;
+        }
+        if !self.fits_queue(message.cost()) {
+            return true;
+        }
+        let reserved = self.reservation.try_reserve(message, reader);
+        if reserved.is_some() {
+            self.reservation.release(message);
+        }
+        reserved.is_none()
     }
 
     /// Returns whether the queue is full and would drop a new copy rather than an old one.
