@@ -15,6 +15,7 @@ mod rejection;
 mod restore;
 mod shared_limits;
 mod short_records;
+mod store_demand;
 mod stream;
 mod token_bucket;
 mod upgrade;

@@ -15,25 +15,21 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 use weida_engine::access::account::{Account, Claim, Priority, Resource};
 use weida_engine::access::auth::ClientInfo;
-use weida_engine::store::StoreSpace;
 use weida_engine::{Principal, Reason, Untrusted};
 
 use super::context::ServerContext;
 use super::reauthorize::find_listener;
+use super::store_demand::{self, StoreDemand};
 use crate::broker::session::{Session, Shortage, max_index_bytes};
 
 /// How often the store is checked, which spools can fill too.
 const STORE_INTERVAL: Duration = Duration::from_secs(5);
-/// The free part of the store below which spools are about to stop.
-const MIN_FREE_PERCENT: u64 = 9;
 /// The pause after some sessions were evicted, in which the store frees their rows.
 const EVICTION_PAUSE: Duration = Duration::from_millis(100);
 /// The pause after a search without a result.
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 /// Ending a session with fewer bytes in the store does not help the store.
 const MIN_STORED_BYTES: usize = 1 << 10;
-/// Freeing less does not help a store that is limited by its disk.
-const MIN_DISK_RELIEF_BYTES: u64 = 8 << 20;
 /// The most sessions that one claim evicts for memory, which may show as free only when it is
 /// measured again.
 const MAX_MEMORY_EVICTIONS: usize = 16;
@@ -148,7 +144,7 @@ impl ServerContext {
         match shortage {
             Shortage::Store => {
                 let space = self.sessions.journal().space();
-                let bytes = space.map_or(u64::MAX, store_relief_bytes);
+                let bytes = space.map_or(u64::MAX, store_demand::relief_bytes);
                 usize::try_from(bytes).unwrap_or(usize::MAX)
             }
             // All accounts report the same figure.
@@ -203,32 +199,6 @@ impl ServerContext {
         *self.metrics.last_eviction.lock() = reason;
         self.metrics.sessions_evicted.add(1);
     }
-
-    fn is_store_nearly_full(&self) -> bool {
-        self.sessions.journal().space().is_some_and(|space| {
-            let (size, free) = size_and_free(space);
-            free < size / 100 * MIN_FREE_PERCENT
-        })
-    }
-}
-
-/// Returns the bytes that the store can hold, and how many of them are free.
-fn size_and_free(space: StoreSpace) -> (u64, u64) {
-    let below_limit = space.max_bytes.saturating_sub(space.bytes);
-    let free = below_limit.min(space.available_disk_bytes);
-    (space.bytes + free, free)
-}
-
-/// Returns the least that is worth freeing in the store.
-fn store_relief_bytes(space: StoreSpace) -> u64 {
-    let (size, _) = size_and_free(space);
-    // The store's own users stop earlier. So another program has filled the disk, and would take
-    // whatever is freed.
-    if space.available_disk_bytes < size / 50 {
-        return u64::MAX;
-    }
-    // On a crowded disk the store can be tiny, and a part of it makes no difference.
-    (size / 100).max(MIN_DISK_RELIEF_BYTES.min(space.max_bytes / 100))
 }
 
 /// Returns whether ending `session` frees some of `resource`.
@@ -254,10 +224,14 @@ pub(crate) async fn evict_on_shortage(contexts: impl Fn() -> Vec<Arc<ServerConte
         return;
     };
     let accounts = Arc::clone(first.cx.security().accounts());
+    let mut demand = StoreDemand::default();
+    if let Some(space) = first.sessions.journal().space() {
+        demand.update(space);
+    }
     drop(first);
     loop {
         let shortages = timeout(STORE_INTERVAL, accounts.next_shortages()).await;
-        let has_evicted = evict_some(&contexts(), shortages.unwrap_or_default());
+        let has_evicted = evict_some(&contexts(), shortages.unwrap_or_default(), &mut demand);
         sleep(if has_evicted {
             EVICTION_PAUSE
         } else {
@@ -283,11 +257,17 @@ fn is_revoked(servers: &[Arc<ServerContext>], session: &Session) -> bool {
 }
 
 /// Frees some of what is short. Returns whether there was anything to free.
-fn evict_some(servers: &[Arc<ServerContext>], shortages: BTreeSet<(Principal, Resource)>) -> bool {
+fn evict_some(
+    servers: &[Arc<ServerContext>],
+    shortages: BTreeSet<(Principal, Resource)>,
+    demand: &mut StoreDemand,
+) -> bool {
     let Some(first) = servers.first() else {
         return false;
     };
-    let is_store_full = first.is_store_nearly_full();
+    let space = first.sessions.journal().space();
+    let is_store_full = space.is_some_and(store_demand::is_nearly_full);
+    let is_store_needed = space.is_some_and(|space| demand.update(space));
     if shortages.is_empty() && !is_store_full {
         return false;
     }
@@ -309,7 +289,7 @@ fn evict_some(servers: &[Arc<ServerContext>], shortages: BTreeSet<(Principal, Re
     if has_expired || evict_revoked_for(servers, first, shortages, is_store_full) {
         return true;
     }
-    if is_store_full {
+    if is_store_needed {
         // Spools and queues need the room too, so every absent session may have to give way.
         needy.entry(Shortage::Store).or_default().clear();
     }
@@ -391,23 +371,4 @@ fn evict_absent_for(
         }
     }
     true
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn disk_that_another_program_fills_is_no_reason_to_evict() {
-        let relief = |bytes, available_disk_bytes| {
-            store_relief_bytes(StoreSpace {
-                bytes,
-                max_bytes: 1_000_000_000,
-                available_disk_bytes,
-            })
-        };
-        assert_eq!(relief(1_000_000_000, 1 << 40), 10_000_000);
-        assert_eq!(relief(1_000_000, 50_000), MIN_DISK_RELIEF_BYTES);
-        assert_eq!(relief(500_000_000, 0), u64::MAX);
-    }
 }
