@@ -490,15 +490,14 @@ alarms! {
     ),
     SessionAbandoned = warning(
         "session_abandoned",
-        "An MQTT session holds messages for a client that has been absent for more than seven days.",
+        "A session holds messages for a client that has been absent for more than seven days.",
         "If the client will not return, delete its session with `weida-gateway sessions end NUMBER \
          --purge`.",
     )
     .lasting(60),
     SessionsEvicted = warning(
         "sessions_evicted",
-        "MQTT sessions of absent clients were deleted, because [their room was \
-         needed](../reference/protocols/mqtt.md#when-sessions-give-way).",
+        "Sessions of absent clients were deleted, because their place, memory or disk was needed.",
         "Raise the limit that the message names. Give clients with random IDs a clean session.",
     )
     .lasting(10 * 60),
