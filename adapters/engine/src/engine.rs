@@ -349,7 +349,9 @@ impl Engine {
                 events.push(event);
             }
             let mut requests = Vec::new();
+            let free_bytes = store.map_or(0, RouteStore::free_spool_bytes);
             let step = self.update(|shared, now| {
+                shared.core.adopted_rows.set_free_bytes(free_bytes);
                 for event in events {
                     shared.core.handle_store(event, now);
                 }
@@ -572,16 +574,16 @@ impl Engine {
     }
 
     /// Counts a message that was dropped or rejected before it reached a [`SourceHandle`].
-    pub fn discard(&self, payload_bytes: usize, outcome: &Outcome) {
-        self.discard_many(1, payload_bytes as u64, outcome);
+    pub fn discard(&self, topic: &[u8], payload_bytes: usize, outcome: &Outcome) {
+        self.discard_many(topic, 1, payload_bytes, outcome);
     }
 
-    /// Like [`discard`](Self::discard), for `messages` messages with `payload_bytes` in total.
-    pub fn discard_many(&self, messages: u64, payload_bytes: u64, outcome: &Outcome) {
+    /// Like [`discard`](Self::discard), for `messages` messages with `bytes` of payload in total.
+    fn discard_many(&self, topic: &[u8], messages: usize, bytes: usize, outcome: &Outcome) {
         let now = Instant::now();
         self.lock()
             .core
-            .discard(messages, payload_bytes, outcome, now);
+            .discard(topic, messages, bytes, outcome, now);
     }
 
     /// Returns the route's counters.

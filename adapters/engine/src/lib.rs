@@ -76,8 +76,8 @@ pub use engine::{
 };
 pub use futures_core::future::BoxFuture;
 pub use message::envelope::{
-    DeadLetterInfo, Envelope, GatewayId, Original, OriginalParts, Principal, PriorGuarantee,
-    SessionRef, SourceKind, SourceMode, Trace, Via, ViaError,
+    DeadLetterInfo, Envelope, GatewayId, Original, OriginalParts, Patience, Principal,
+    PriorGuarantee, SessionRef, SourceKind, SourceMode, Trace, Via, ViaError,
 };
 pub use message::header_names::HeaderNames;
 pub use message::headers::{HeaderType, Headers, HeadersError};

@@ -58,6 +58,7 @@ fn sink_caps(sink: &SinkConfig) -> SinkCaps {
 
         unroutable: Unroutable::Filter,
         forgets_unless: (!sink.retain).then_some(crate::routes::headers::RETAINED_HEADERS),
+        expects_live_data: true,
         ..caps
     }
 }

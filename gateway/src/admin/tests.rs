@@ -390,7 +390,7 @@ async fn route_counters_appear_in_the_metrics() {
     let route = Arc::clone(&state.routes()[0]);
     deliver_with_retry(&route, Outcome::Unavailable).await;
     let dropped = Outcome::Dropped(weida_engine::DropCause::QueueFull);
-    route.engine().discard(5, &dropped);
+    route.engine().discard(b"a", 5, &dropped);
     let text = state.render_metrics().unwrap();
     for line in [
         r#"weida_gateway_route_received_total{route="up"} 2"#,

@@ -132,7 +132,7 @@ async fn send(route: Arc<ReplyRoute>, message: Envelope, completer: Completer, i
     let mut source = route.ends.source();
     let mut acks = Vec::new();
     if message.payload.is_empty() {
-        source.discard(0, &Outcome::Filtered);
+        source.discard(b"", 0, &Outcome::Filtered);
     } else {
         source.push(Some(0), message);
     }

@@ -338,7 +338,9 @@ impl RouteRules {
     fn sample(&self, envelope: &Envelope, value: Option<&[u8]>) -> Sample {
         let topic = self.digest_names(envelope, &self.query_values);
         // A message that may be lost does not stand in for one that may not.
-        let class = [u8::from(envelope.is_best_effort())];
+        let class = [u8::from(
+            envelope.is_best_effort() || envelope.is_kept_while_room(),
+        )];
         Sample {
             topic,
             subject: self.digest_subject(envelope).unwrap_or(topic),

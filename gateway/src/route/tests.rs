@@ -116,6 +116,7 @@ impl Adapter for TestBroker {
             },
             texts: SinkTexts::until_connected("not connected"),
             forgets_unless: Some(&[RETAINED]),
+            expects_live_data: true,
             ..SinkCaps::new(&WEIDA)
         }
     }

@@ -1,5 +1,6 @@
 //! The dead-letter queue of a route.
 
+mod expendable;
 mod index;
 
 use std::collections::BTreeSet;
@@ -9,7 +10,6 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tracing::warn;
 use weida_engine::StoreError;
 use weida_engine::engine::{DeadLetter, StoreUnavailable};
 use weida_engine::store::{Batch, StoreClock};
@@ -238,21 +238,17 @@ impl DeadLetterQueue {
         };
         // Dead letters may use the reserved disk space, because the route is blocked until they are
         // written.
-        let batch = Batch::new().with_reserve();
+        let batch = if dead_letter.envelope.is_kept_while_room() && spool_row.is_none() {
+            // No route waits for this one, and no sender for its sync.
+            Batch::new().with_deferred_sync()
+        } else {
+            Batch::new().with_reserve()
+        };
         let mut bounds = *bounds;
         if spool_row.is_some() {
             bounds.on_full = bounds.on_full_if_spooled.unwrap_or(bounds.on_full);
         }
-        self.insert(batch, &row, spool_row, &bounds).await?;
-        warn!(
-            code = "RTE006",
-            route = %self.store.route,
-            cause = %dead_letter.cause,
-            attempts = dead_letter.attempts,
-            reason = %dead_letter.reason,
-            "message dead-lettered"
-        );
-        Ok(())
+        self.insert(batch, &row, spool_row, &bounds).await
     }
 
     /// Moves the dead letters of `other` to this queue, until it is full or the store fails.
@@ -291,10 +287,12 @@ impl DeadLetterQueue {
     ) -> Result<(), StoreUnavailable> {
         self.refill().await;
         let usage = self.index.lock().usage(row);
-        let mut bounds = match usage.overflow_of {
+        let current_bounds = || match usage.overflow_of {
             Some(_) => self.overflow_bounds(*bounds),
             None => self.bounds_by_room(*bounds),
         };
+        self.make_room(usage, current_bounds).await;
+        let mut bounds = current_bounds();
         let (number, evicted) = {
             let mut index = self.index.lock();
             let number = index.next_number;

@@ -131,6 +131,10 @@ impl RouteStore for RouteStorage {
         self.spool.bytes.store(bytes, Relaxed);
     }
 
+    fn free_spool_bytes(&self) -> u64 {
+        self.store.free_bytes()
+    }
+
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
         Box::pin(self.spool.append(rows))
     }

@@ -12,7 +12,7 @@ use weida_engine::store::{Batch, KeyRange, RangeSummary, StoreClock};
 use weida_engine::{RouteId, Store, StoreError};
 
 use super::keys::{RouteHash, quarantine_key, route_hash};
-use super::shares::{capacity, open_room};
+use super::shares::{capacity, open_room, room_for_spool};
 
 /// Initial and maximum delay between retries of a store operation.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -100,6 +100,11 @@ impl ScopedStore {
     /// Returns the size that the store can reach, if it has a limit.
     pub(crate) fn capacity(&self) -> Option<u64> {
         self.store.space().map(capacity)
+    }
+
+    /// Returns how many more bytes the route's spool can take.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.store.space().map_or(u64::MAX, room_for_spool)
     }
 
     /// Returns the store's capacity, if more than three quarters of it are used.

@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use weida_engine::message::envelope::{ClaimsRow, SessionRef, SessionRow, Trace};
 use weida_engine::store::{StoreClock, record};
 use weida_engine::{
-    Envelope, GatewayId, Headers, MessageId, Original, Principal, PriorGuarantee, SourceKind,
-    SourceMode, StoreError, Topic, TopicSyntax, Via,
+    Envelope, GatewayId, Headers, MessageId, Original, Patience, Principal, PriorGuarantee,
+    SourceKind, SourceMode, StoreError, Topic, TopicSyntax, Via,
 };
 use weida_store::{FORMAT_VERSION, reads_format};
 
@@ -133,6 +133,8 @@ enum SourceRow {
     Queue,
     Log,
     ThroughPath(KindRow, PriorGuarantee),
+    /// See [`Envelope::kept_while_room`]. Format 4 has added this.
+    WhileRoom(KindRow, Option<PriorGuarantee>),
 }
 
 /// The stored form of a [`SourceKind`].
@@ -153,6 +155,7 @@ impl SourceRow {
             SourceKind::Log => (Self::Log, KindRow::Log),
         };
         match envelope.prior_guarantee {
+            prior if envelope.is_kept_while_room() => Self::WhileRoom(kind, prior),
             _ if envelope.is_best_effort() => Self::Unacknowledged,
             Some(prior) => Self::ThroughPath(kind, prior),
             None => plain,
@@ -163,10 +166,17 @@ impl SourceRow {
     const fn facts(self) -> (SourceMode, SourceKind) {
         let kind = match self {
             Self::Unacknowledged => return (SourceMode::Unacknowledged, SourceKind::AsPlanned),
-            Self::AsPlanned | Self::ThroughPath(KindRow::AsPlanned, ..) => SourceKind::AsPlanned,
-            Self::Live | Self::ThroughPath(KindRow::Live, ..) => SourceKind::Live,
-            Self::Queue | Self::ThroughPath(KindRow::Queue, ..) => SourceKind::Queue,
-            Self::Log | Self::ThroughPath(KindRow::Log, ..) => SourceKind::Log,
+            Self::AsPlanned => KindRow::AsPlanned,
+            Self::Live => KindRow::Live,
+            Self::Queue => KindRow::Queue,
+            Self::Log => KindRow::Log,
+            Self::ThroughPath(kind, _) | Self::WhileRoom(kind, _) => kind,
+        };
+        let kind = match kind {
+            KindRow::AsPlanned => SourceKind::AsPlanned,
+            KindRow::Live => SourceKind::Live,
+            KindRow::Queue => SourceKind::Queue,
+            KindRow::Log => SourceKind::Log,
         };
         (SourceMode::Redelivers, kind)
     }
@@ -174,6 +184,7 @@ impl SourceRow {
     const fn prior_guarantee(self) -> Option<PriorGuarantee> {
         match self {
             Self::ThroughPath(_, prior) => Some(prior),
+            Self::WhileRoom(_, prior) => prior,
             Self::AsPlanned | Self::Unacknowledged | Self::Live | Self::Queue | Self::Log => None,
         }
     }
@@ -268,6 +279,11 @@ impl<'a> MessageRow<'a> {
         }
     }
 
+    /// See [`Envelope::kept_while_room`].
+    pub(crate) const fn is_kept_while_room(&self) -> bool {
+        matches!(self.source, SourceRow::WhileRoom(..))
+    }
+
     /// Returns a number that all parts of one split message share, or `None` if this is no part.
     pub(crate) fn part_of(&self) -> Option<u64> {
         self.is_part.then_some(self.id.0)
@@ -310,6 +326,8 @@ impl<'a> MessageRow<'a> {
         let topic = Topic::from_stored(self.syntax, &self.topic)?;
         let [expires_at, deliver_by] = self.lifetime.limits();
         let (source_mode, source_kind) = self.source.facts();
+        // The store waits for as long as it takes.
+        let kept_while_room = self.is_kept_while_room().then_some(Patience::Unlimited);
         let mut envelope = Envelope {
             content_type: self.content_type.map(Into::into),
             trace: self
@@ -328,6 +346,7 @@ impl<'a> MessageRow<'a> {
             id: MessageId::from_parts(self.id.0, self.id.1),
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
             source_mode,
+            kept_while_room,
             source_kind,
             prior_guarantee: self.source.prior_guarantee(),
             ..Envelope::new(topic, self.payload, clock.instant(self.received_at))

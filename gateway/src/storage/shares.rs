@@ -56,6 +56,13 @@ pub(crate) fn open_room(space: StoreSpace) -> u64 {
     (capacity - headroom(capacity)).saturating_sub(space.bytes)
 }
 
+/// Returns how many more bytes a spool may store that holds at most that much itself. Even if other
+/// backlogs have taken the [open room](open_room), it gets a part of the headroom.
+pub(super) fn room_for_spool(space: StoreSpace) -> u64 {
+    let free = capacity(space).saturating_sub(space.bytes);
+    open_room(space).max(free / 4)
+}
+
 /// Returns the bytes that large parties hold beyond their share, as after the limit was lowered.
 /// They do not count toward the limit, so the other parties still have room.
 pub(super) fn excess(held: &GroupSizes, max_bytes: u64) -> u64 {

@@ -13,7 +13,7 @@ use weida_engine::store::{
     Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreClock, StoreSpace, StoreStats,
     Write,
 };
-use weida_engine::{BoxFuture, DropCause, Envelope, Store, StoreError, Topic, WEIDA};
+use weida_engine::{BoxFuture, DropCause, Envelope, Patience, Store, StoreError, Topic, WEIDA};
 
 use super::dead_letter::IndexLimits;
 use super::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, StoredDeadLetter};
@@ -202,10 +202,15 @@ async fn read_of_the_spool_ends_at_its_bytes() {
     }
 }
 
-/// Stores a dead letter of 100 bytes, and returns whether the queue has taken it.
+/// Stores a dead letter of 100 bytes, and returns whether the queue has taken it. Topics that begin
+/// with `qos0` have no acknowledgement.
 async fn reject(storage: &RouteStorage, topic: &str, reason: &'static str) -> bool {
+    let mut envelope = message(topic, 100);
+    if topic.starts_with("qos0") {
+        Arc::make_mut(&mut envelope).kept_while_room = Some(Patience::Brief);
+    }
     let letter = DeadLetter {
-        envelope: message(topic, 100),
+        envelope,
         cause: DropCause::RefusedByDestination,
         reason: reason.into(),
         attempts: 1,
@@ -341,4 +346,73 @@ async fn overflow_of_queues_is_limited_by_the_store_and_the_memory_of_its_index(
             assert_eq!(queue.evicted(), 350 - expected as u64);
         }
     }
+}
+
+async fn count_topic(storage: &RouteStorage, topic: &str) -> usize {
+    let letters = list(storage.dead_letters()).await;
+    letters
+        .iter()
+        .filter(|letter| letter.topic == topic)
+        .count()
+}
+
+#[tokio::test]
+async fn dead_letters_without_an_acknowledgement_are_evicted_first_also_beyond_the_index() {
+    for on_full in [
+        DeadLetterOverflow::Block,
+        DeadLetterOverflow::EvictLargestTopic,
+    ] {
+        let disk = FaultyStore::new();
+        let start = async || {
+            let storage = open(disk.store()).await;
+            storage.configure(StorageSettings {
+                bounds: DeadLetterBounds {
+                    max_messages: 600,
+                    has_default_messages: false,
+                    on_full,
+                    ..DeadLetterBounds::default()
+                },
+                ..StorageSettings::default()
+            });
+            storage
+        };
+        let storage = start().await;
+        for (topic, count) in [("order", 400), ("qos0/rare", 1), ("qos0/flood", 1000)] {
+            for _ in 0..count {
+                assert!(reject(&storage, topic, "").await);
+            }
+        }
+        assert_eq!(count_topic(&storage, "order").await, 400);
+        assert_eq!(count_topic(&storage, "qos0/rare").await, 1);
+
+        let storage = start().await;
+        for _ in 0..200 {
+            assert!(reject(&storage, "order", "").await);
+        }
+        assert!(!reject(&storage, "qos0/flood", "").await);
+        assert_eq!(count_topic(&storage, "order").await, 600);
+        assert_eq!(disk.rows(b'D').await, 600);
+    }
+}
+
+#[tokio::test]
+async fn dead_letters_without_an_acknowledgement_give_way_to_another_route() {
+    let disk = FaultyStore {
+        max_bytes: Some(356 * 1600),
+        ..FaultyStore::new()
+    };
+    let persistence = load_with_small_index(disk.store()).await;
+    let sensors = persistence.route(&"sensors".into());
+    for _ in 0..1000 {
+        assert!(reject(&sensors, "qos0", "").await);
+    }
+    assert_eq!(sensors.dead_letters().size().0, 800);
+
+    let orders = persistence.route(&"orders".into());
+    let mut stored = 0;
+    while stored < 2000 && reject(&orders, "order", "").await {
+        stored += 1;
+    }
+    assert_eq!(stored, 800);
+    assert_eq!(sensors.dead_letters().evicted(), 1000);
 }

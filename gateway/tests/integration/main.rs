@@ -13,6 +13,7 @@ mod example_adapter;
 mod files;
 mod lifecycle;
 mod log_codes;
+mod losses;
 #[cfg(all(feature = "cluster", feature = "kafka"))]
 mod metrics;
 mod quickstart;

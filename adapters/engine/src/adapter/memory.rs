@@ -301,6 +301,15 @@ impl RouteStore for MemoryRouteStore {
         }
     }
 
+    fn free_spool_bytes(&self) -> u64 {
+        // About the size of a small message's row.
+        const ROW_BYTES: u64 = 128;
+
+        let rows = self.rows.lock().len();
+        let max_rows = *self.max_rows.lock();
+        max_rows.map_or(u64::MAX, |max| max.saturating_sub(rows) as u64 * ROW_BYTES)
+    }
+
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
         let needed = self.rows.lock().len() + rows.len();
         if self.max_rows.lock().is_some_and(|max| needed > max) {

@@ -126,7 +126,7 @@ impl Counters {
 }
 
 /// The property of a message that decides whether its loss is expected.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MessageKind {
     Tick,
     /// Its sender's expiry comes before every time limit of the gateway.

@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::settings::{DeadLetterTarget, Ordering, Overflow, RouteSettings, Unroutable};
-use crate::message::envelope::{Envelope, PriorGuarantee, SourceKind, SourceMode};
+use crate::message::envelope::{Envelope, Patience, PriorGuarantee, SourceKind, SourceMode};
 
 /// What a route does so that a message arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,11 @@ impl Guarantee {
 pub enum Keeps {
     /// Those whose sender relies on the route.
     Acknowledged,
-    /// Also those that have arrived without an acknowledgement.
+    /// Also those that have arrived without an acknowledgement, from a source with this patience.
+    /// They never hold up the others: they are a sender of their own, they take at most half of the
+    /// route's room in the spool, and their dead letters are evicted first.
+    WhileRoom(Patience),
+    /// Also those that have arrived without an acknowledgement, exactly like the others.
     All,
 }
 
@@ -95,13 +99,6 @@ impl DeliveryPlan {
             .at_least(envelope.prior_guarantee)
     }
 
-    /// Returns whether the route adopts a one-way message that arrives: it keeps the message although
-    /// no sender waits for that. The message stays adopted if the route is edited, so that an edit
-    /// does not cost a backlog.
-    pub(crate) const fn adopts(self, envelope: &Envelope, has_tag: bool) -> bool {
-        self.keeps_all() && envelope.is_fire_and_forget(has_tag) && !envelope.is_adopted()
-    }
-
     /// Returns whether a full route may drop a message that needs no acknowledgement.
     pub(crate) const fn may_shed(self, envelope: &Envelope) -> bool {
         match envelope.source_mode {
@@ -111,13 +108,25 @@ impl DeliveryPlan {
         }
     }
 
-    /// Returns whether the route keeps the messages that arrive without an acknowledgement.
+    /// Returns the messages that the route keeps, if any.
+    #[must_use]
+    pub const fn keeps(self) -> Option<Keeps> {
+        match self {
+            Self::AtLeastOnce(keeps) | Self::UntilSent(keeps) => Some(keeps),
+            Self::AtMostOnce => None,
+        }
+    }
+
+    /// Returns whether the route treats messages without an acknowledgement exactly like the others.
     #[must_use]
     pub const fn keeps_all(self) -> bool {
-        matches!(
-            self,
-            Self::AtLeastOnce(Keeps::All) | Self::UntilSent(Keeps::All)
-        )
+        matches!(self.keeps(), Some(Keeps::All))
+    }
+
+    /// Returns whether the route keeps the messages that arrive without an acknowledgement.
+    #[must_use]
+    pub const fn keeps_unacknowledged(self) -> bool {
+        matches!(self.keeps(), Some(Keeps::WhileRoom(_) | Keeps::All))
     }
 
     /// Returns the best guarantee that the route gives.
@@ -147,6 +156,37 @@ impl Envelope {
     #[must_use]
     pub const fn is_adopted(&self) -> bool {
         matches!(self.source_mode, SourceMode::Adopted)
+    }
+
+    /// Returns whether the route keeps the message only [while it has room](Keeps::WhileRoom).
+    #[must_use]
+    pub const fn is_kept_while_room(&self) -> bool {
+        self.kept_while_room.is_some()
+    }
+
+    /// Lets a route that `keeps` such messages adopt a one-way message: it keeps the message although
+    /// no sender waits for that. The message stays adopted if the route is edited, so that an edit
+    /// does not cost a backlog. `has_tag` is whether the source has asked for the outcome.
+    #[inline]
+    pub const fn adopt(&mut self, keeps: Keeps, has_tag: bool) {
+        if self.is_adopted() {
+            return;
+        }
+        // An earlier route may have set this, and a queue has taken over the message since.
+        self.kept_while_room = None;
+        if !self.is_fire_and_forget(has_tag) {
+            return;
+        }
+        match keeps {
+            Keeps::Acknowledged => {}
+            // This is a will at QoS 1 or 2, which must stay behind its client's other messages.
+            Keeps::WhileRoom(Patience::WhileMoving) if !self.is_best_effort() => {}
+            Keeps::WhileRoom(patience) => {
+                self.source_mode = SourceMode::Adopted;
+                self.kept_while_room = Some(patience);
+            }
+            Keeps::All => self.source_mode = SourceMode::Adopted,
+        }
     }
 
     /// Returns whether the message comes again if the route does not acknowledge it.
@@ -234,6 +274,21 @@ impl RouteSettings {
     pub fn guarantee(&self, envelope: &Envelope) -> Guarantee {
         let planned = self.plan.guarantee(envelope.source_mode);
         planned.at_least(self.honour(envelope.prior_guarantee))
+    }
+
+    /// Returns whether the route reads a published path.
+    pub(crate) const fn is_reader(&self) -> bool {
+        self.own_policy.is_some()
+    }
+
+    /// Returns the messages that the route adopts from any of its sources. Behind a path, the
+    /// default depends on the writer of each message, so the path applies that.
+    pub(crate) const fn adopts(&self) -> Keeps {
+        match self.plan.keeps() {
+            Some(Keeps::WhileRoom(_)) if self.is_reader() => Keeps::Acknowledged,
+            Some(keeps) => keeps,
+            None => Keeps::Acknowledged,
+        }
     }
 
     /// Returns as much of a prior guarantee as the route's own keys and its destination allow.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::guarantee::{DeliveryPlan, Keeps};
 use super::settings::{Lifetime, Overflow, RouteSettings, SpoolPlan, Unroutable};
+use crate::message::envelope::Patience;
 
 /// The settings of a route that decide what happens to a message, without sizes and durations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +78,15 @@ impl PlanKind {
                 (plan(Keeps::All), SpoolPlan::SPILL, Overflow::Spill),
                 (plan(Keeps::All), spill_from_queue, Overflow::Spill),
             ]);
+        }
+        for (patience, spool) in [
+            (Patience::None, SpoolPlan::DEFAULT),
+            (Patience::Brief, SpoolPlan::DEFAULT),
+            (Patience::WhileMoving, SpoolPlan::DEFAULT),
+            (Patience::Unlimited, SpoolPlan::TO_UNBLOCK),
+        ] {
+            let plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(patience));
+            bases.push((plan, spool, Overflow::Block));
         }
         let policies = [
             Unroutable::Retry,

@@ -55,6 +55,9 @@ pub struct RouteSettings {
     /// Whether the store is durable, so that the engine may use the spool to keep a waiting message
     /// from blocking others.
     pub can_spool: bool,
+    /// Whether a late message that only the gateway has is written, even if the spool's plan leaves
+    /// further ones at their source.
+    pub spools_only_copies: bool,
     /// Whether the file says `delivery = "at-most-once"`, so that a shutdown stores no message.
     pub accepts_losses: bool,
     /// The most ordering keys that wait on disk while others continue.
@@ -133,6 +136,7 @@ impl Default for RouteSettings {
             overflow: Overflow::Block,
             spool: SpoolPlan::TO_UNBLOCK,
             can_spool: false,
+            spools_only_copies: false,
             accepts_losses: false,
             max_waiting_keys: Self::MAX_WAITING_KEYS,
             refuses_in_order: false,
@@ -169,6 +173,13 @@ impl RouteSettings {
 
     /// The value of [`max_waiting_keys`](Self::max_waiting_keys) if memory is ample.
     pub const MAX_WAITING_KEYS: usize = 100_000;
+
+    /// Returns whether a source that cannot wait for a destination should wait for the disk: this
+    /// route, or a reader of its path, spools what does not fit into memory.
+    #[must_use]
+    pub const fn spools_bursts(&self) -> bool {
+        self.spool.takes_late() || self.spools_only_copies
+    }
 
     pub(crate) fn spool_write_bytes(&self) -> usize {
         self.spool.write_bytes(self.buffer_bytes)
@@ -250,7 +261,7 @@ impl SpoolPlan {
         spills: false,
     };
 
-    /// The default for a source that needs prompt acknowledgements.
+    /// The default for a source that needs prompt acknowledgements, or that cannot wait.
     pub const DEFAULT: Self = Self {
         when: Spooling::WhenLate,
         while_stopped: true,

@@ -403,6 +403,14 @@ impl Completer {
             .edit_sink(|sink| sink.has_own_window = has_own_window);
     }
 
+    /// Sets whether a reader of the sink's path [keeps](crate::Keeps::WhileRoom) the messages that this
+    /// route only passes on. One that fails a check here then becomes a dead letter, as it would on a
+    /// direct route.
+    pub fn set_has_keeping_reader(&self, has_keeping_reader: bool) {
+        self.ends
+            .edit_sink(|sink| sink.has_keeping_reader = has_keeping_reader);
+    }
+
     /// Returns the route's counters.
     #[must_use]
     pub fn counters(&self) -> Counters {
@@ -425,6 +433,8 @@ impl Completer {
         if !envelope.is_best_effort() {
             envelope.source_mode = SourceMode::Redelivers;
         }
+        // The sink has taken over the message, so its dead letter is like any other.
+        envelope.kept_while_room = None;
         let mut source = self.ends.replay_source();
         source.reject(Some(0), envelope, cause, reason);
         let mut acks = Vec::new();

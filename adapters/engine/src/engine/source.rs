@@ -16,13 +16,14 @@ use tracing::warn;
 
 use self::split::Splitter;
 use crate::engine::ack::{Ack, AckTag};
+use crate::engine::guarantee::Keeps;
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::{
     ConnectionState, End, Gaps, Progress, RouteEnds, RouteFilter, RouteSettings, Shared, SpanEvent,
     WhenSlow,
 };
-use crate::message::envelope::{Envelope, SourceMode};
+use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::resync::ResyncRequests;
 
@@ -143,9 +144,10 @@ impl SourceHandle {
         self.enqueue(message);
     }
 
-    /// Counts a message that the adapter dropped or rejected without pushing it.
-    pub fn discard(&self, payload_bytes: usize, outcome: &Outcome) {
-        self.ends.engine().discard(payload_bytes, outcome);
+    /// Counts a message that the adapter dropped or rejected without pushing it. The log names its
+    /// `topic`, which is empty if it is unknown.
+    pub fn discard(&self, topic: &[u8], payload_bytes: usize, outcome: &Outcome) {
+        self.ends.engine().discard(topic, payload_bytes, outcome);
     }
 
     /// Hands the backlog to the route and appends finished messages to `out`.
@@ -467,8 +469,11 @@ impl SourceHandle {
             // No requester waits for a replayed message.
             Arc::make_mut(envelope).is_one_way = true;
         }
-        if settings.plan.adopts(envelope, tag.is_some()) {
-            Arc::make_mut(envelope).source_mode = SourceMode::Adopted;
+        let keeps = settings.adopts();
+        let may_adopt = keeps != Keeps::Acknowledged && !envelope.is_kept_by_source();
+        // A replayed message keeps its standing.
+        if (may_adopt || envelope.is_kept_while_room()) && !self.options.replay {
+            Arc::make_mut(envelope).adopt(keeps, tag.is_some());
         }
         false
     }

@@ -29,11 +29,13 @@
 //! | [`BufferShares`] | who may use how much of the buffer |
 //! | [`SpoolPolicy`] | when a message goes to disk |
 //! | [`Spool`], [`Backlog`], [`StoreCalls`] | the order and totals on disk, and the store's calls |
+//! | [`AdoptedRows`] | how much of the spool the messages without an acknowledgement may take |
 //! | [`SendWindow`], [`SendLists`] | how many messages are in flight, and their order |
 //! | [`Evidence`] | whether a message, its key or the destination is at fault |
 //! | [`HeadOfLine`](head_of_line::HeadOfLine) | whether a waiting key holds up the others |
 //! | [`Controls`], [`Outage`] | pauses and the shutdown, and when sources stop consuming |
 //! | [`Activity`] | recent events, from which a [snapshot](status::Snapshot) derives the status |
+//! | [`LossLog`] | which dropped and dead-lettered messages the log names |
 //!
 //! # Terms
 //!
@@ -41,6 +43,7 @@
 //! - A *key* is an ordering key: usually the topic, together with the site if there is one. A
 //!   *site* is a gateway that has linked to this one. A *sender* is a site, a client or a broker.
 //!   A key's messages are always sent in order, and a sender's unless one of its keys waits.
+//!   Those that the route [keeps while it has room](crate::Keeps::WhileRoom) are a sender of their own.
 //! - *The backlog* is the messages that are only on disk. *A source's backlog* is its *pending*
 //!   messages: those that it has offered, and that the route has not admitted.
 //! - A new message *passes* the backlog if it is sent first, because no row has its key or its
@@ -54,6 +57,7 @@
 mod activity;
 mod admission;
 mod admit;
+mod adopted_rows;
 mod buffer_shares;
 mod complete;
 mod controls;
@@ -65,6 +69,7 @@ mod head_of_line;
 mod isolate;
 mod key_state;
 mod keys;
+mod loss_log;
 mod memory;
 mod order;
 mod outage;
@@ -96,6 +101,7 @@ use tokio::time::Instant;
 
 use self::activity::Activity;
 pub use self::activity::Progress;
+use self::adopted_rows::AdoptedRows;
 use self::buffer_shares::{Amount, BufferShares, Usage};
 pub(crate) use self::complete::{OutcomeClass, action, classify};
 pub(crate) use self::controls::Pause;
@@ -103,6 +109,7 @@ use self::controls::{Controls, Phase, Shutdown};
 use self::dead_letters::PendingDeadLetters;
 use self::evidence::Evidence;
 use self::keys::Keys;
+use self::loss_log::LossLog;
 use self::memory::Entries;
 use self::order::{Confirmation, SendLists, SendOrder};
 use self::outage::Outage;
@@ -199,6 +206,7 @@ pub(crate) struct RouteCore {
     spool_policy: SpoolPolicy,
     spool: Spool,
     backlog: Backlog,
+    pub(super) adopted_rows: AdoptedRows,
     pub(super) calls: StoreCalls,
     has_store: bool,
     unspooled: Unspooled,
@@ -213,6 +221,7 @@ pub(crate) struct RouteCore {
     may_expire: bool,
 
     counters: Counters,
+    losses: LossLog,
     pub(super) activity: Activity,
 }
 
@@ -225,6 +234,8 @@ pub(crate) struct SinkState {
     pub(crate) is_one_per_key: bool,
     /// Whether the sink limits what is in flight by itself.
     pub(crate) has_own_window: bool,
+    /// See [`SinkHandle::set_has_keeping_reader`](crate::SinkHandle::set_has_keeping_reader).
+    pub(crate) has_keeping_reader: bool,
 }
 
 impl SinkState {
@@ -253,6 +264,7 @@ impl Default for SinkState {
             preserves_order: true,
             is_one_per_key: false,
             has_own_window: false,
+            has_keeping_reader: false,
         }
     }
 }
@@ -470,6 +482,7 @@ impl RouteCore {
             evidence: Evidence::default(),
             dead_letters: PendingDeadLetters::default(),
             backlog: Backlog::new(&found, now),
+            adopted_rows: AdoptedRows::new(&found),
             spool: Spool::new(found.range),
             calls: StoreCalls::default(),
             has_store,
@@ -483,6 +496,7 @@ impl RouteCore {
             next_tick: None,
             may_expire: false,
             counters,
+            losses: LossLog::default(),
             activity,
         }
     }
@@ -635,6 +649,7 @@ impl RouteCore {
         // topic.
         if self.is_empty() {
             self.settings.ordering = self.planned_ordering;
+            self.adopted_rows.clear();
         }
         if self.sources.has_backlog() {
             self.admit_backlogs(now);

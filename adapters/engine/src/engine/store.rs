@@ -22,6 +22,9 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
         let _: u64 = bytes;
     }
 
+    /// Returns how many more bytes the spool can take, within its share of the store.
+    fn free_spool_bytes(&self) -> u64;
+
     /// Writes rows and syncs them. After an error, all or none of them may exist.
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()>;
 

@@ -10,6 +10,7 @@ mod shutdown;
 mod simulation;
 mod sites;
 mod ticks;
+mod unacknowledged;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -24,7 +24,7 @@ pub use self::deletion::Deletions;
 pub use self::original::{Original, OriginalParts};
 pub use self::sample::Sample;
 pub use self::session_row::SessionRow;
-pub use self::source::{PriorGuarantee, SourceKind, SourceMode};
+pub use self::source::{Patience, PriorGuarantee, SourceKind, SourceMode};
 use crate::message::headers::Headers;
 use crate::message::id::MessageId;
 use crate::message::limits;
@@ -72,6 +72,9 @@ pub struct Envelope {
     pub dead_letter: Option<Box<DeadLetterInfo>>,
     /// What the source does until the route has released the message.
     pub source_mode: SourceMode,
+    /// Set if the route keeps the message only [while it has room](crate::Keeps::WhileRoom), to the
+    /// patience of its source. The engine sets this.
+    pub kept_while_room: Option<Patience>,
     /// The kind of source, where the route's plan does not know it.
     pub source_kind: SourceKind,
     /// Set if the message came through a path, and must outlast a change of its writers.
@@ -118,6 +121,7 @@ impl Envelope {
             via: Via::new(),
             dead_letter: None,
             source_mode: SourceMode::Waits,
+            kept_while_room: None,
             source_kind: SourceKind::AsPlanned,
             prior_guarantee: None,
             accepts_several_replies: false,

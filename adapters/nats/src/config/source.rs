@@ -36,8 +36,8 @@ const STREAM_KEYS: &[&str] = &[
 #[serde(default)]
 pub struct SourceConfig {
     /// The subject to read, or a list of them. Without `stream` this is a core subscription, which
-    /// is at-most-once. With `stream` it is the consumer's filter, where a list needs NATS 2.10;
-    /// the default is the whole stream.
+    /// misses what is published while it is disconnected. With `stream` it is the consumer's filter,
+    /// where a list needs NATS 2.10; the default is the whole stream.
     pub subject: OneOrMany<Subject>,
     /// The JetStream stream to read.
     pub stream: Option<String>,

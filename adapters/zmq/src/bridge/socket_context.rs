@@ -634,7 +634,7 @@ impl SocketContext {
                         );
                         // The topic of a CURVE frame that was too large to read is unknown.
                         for source in &self.routes.lock().0.sources {
-                            source.discard(0, &Outcome::Dropped(DropCause::TooLarge));
+                            source.discard(b"", 0, &Outcome::Dropped(DropCause::TooLarge));
                         }
                     }
                 }

@@ -120,7 +120,8 @@ pub(crate) enum Selection {
     Soak,
     /// The routes of the soak test, with small messages.
     Limits,
-    /// Routes that spill, from the sources without acknowledgements to the destinations with them.
+    /// Routes from the sources without acknowledgements to the destinations with them. Only those to
+    /// MQTT spill.
     Qos0,
 }
 
@@ -160,6 +161,8 @@ struct Route {
     from: String,
     to: String,
     spills: bool,
+    /// Whether no fault of the test can cost a message before it has arrived from its source.
+    keeps_what_arrived: bool,
     /// Whether this stands for two routes, which meet at a path.
     has_path: bool,
     /// The `to` table of the server whose replies go to `to`, if there is one.
@@ -292,7 +295,9 @@ impl Route {
         let guarantee = match (self.source, self.destination) {
             // An answer is lost only with its connection, since the next call gets another one.
             ("timer", _) if !AT_MOST_ONCE.contains(&self.destination) => Guarantee::WhileSubscribed,
-            _ if self.is_at_most_once() && !self.spills => Guarantee::AtMostOnce,
+            _ if self.is_at_most_once() && !self.spills && !self.keeps_what_arrived => {
+                Guarantee::AtMostOnce
+            }
             // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
             ("mosquitto", _) if self.is_removable => Guarantee::WhileSubscribed,
             ("listener" | "mosquitto" | "post" | "artemis5" | "rabbit5", "clean") => {
@@ -397,6 +402,7 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
                 from: from.replace("FEED", hub_feed(kind == "path")),
                 to: to.replace("HUB", hub).replace("PEER", peer),
                 spills: kind == "spill",
+                keeps_what_arrived: false,
                 has_path: kind == "path",
                 calls: (kind == "reply").then_some(ECHO),
                 has_wide_filter: false,
@@ -406,7 +412,15 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
                 is_removed: false,
             };
             if selection == Selection::Qos0 {
-                routes.push(route("spill"));
+                let kind = match *destination {
+                    "mosquitto" | "session" => "spill",
+                    _ if routes.len() % 3 == 0 => "path",
+                    _ => "default",
+                };
+                routes.push(Route {
+                    keeps_what_arrived: true,
+                    ..route(kind)
+                });
                 continue;
             }
             if selection == Selection::Main && (is_long() || has_turn(source, destination, 0)) {

@@ -97,7 +97,9 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
     let buffer = approximate_size(settings.buffer_bytes as u64);
     let then = match settings.overflow {
         Overflow::Spill => return spool(),
-        Overflow::Block if may_spool && (settings.plan.keeps_all() || carries_replies) => {
+        Overflow::Block
+            if may_spool && (settings.plan.keeps_unacknowledged() || carries_replies) =>
+        {
             return spool();
         }
         Overflow::Block if settings.spool.takes_late() => {

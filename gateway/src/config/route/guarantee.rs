@@ -32,6 +32,7 @@ pub(super) struct RouteDraft {
     pub(super) source: SourceCaps,
     pub(super) to: AnyEnd,
     pub(super) sink: SinkCaps,
+    pub(super) store_is_durable: bool,
 }
 
 impl Vertex for RouteDraft {
@@ -104,7 +105,8 @@ impl RouteDraft {
     /// `None` if it can.
     fn at_least_once_obstacle(&self, idempotent: bool) -> Option<&'static str> {
         let may_execute_twice = self.is_request && !idempotent;
-        if self.keeps_received() && !self.source.origin.acks.is_yes() && !self.has_lossy_option() {
+        let keeps_received = self.keeps_on_request() || self.keeps_by_default();
+        if keeps_received && !self.source.origin.acks.is_yes() && !self.has_lossy_option() {
             // The guarantee starts when the message has arrived.
             return self.sink.handover.reliable.reason();
         }
@@ -119,7 +121,7 @@ impl RouteDraft {
 
     /// Returns whether the file or the destination asks to keep messages, which then includes those
     /// that have arrived without an acknowledgement.
-    fn keeps_received(&self) -> bool {
+    fn keeps_on_request(&self) -> bool {
         let options = &self.options;
         let dead_letter_to = options.dead_letter.to.map(|configured| configured.0);
         let wants_dead_letters = match dead_letter_to {
@@ -132,6 +134,52 @@ impl RouteDraft {
             || self.sink.handover.receiver == Receiver::SiteQueues
             || options.delivery == Some(DeliveryClass::AtLeastOnce);
         is_wanted && !self.is_request && !self.accepts_loss()
+    }
+
+    /// Returns whether the file leaves it to the defaults what happens to a message that arrives
+    /// without an acknowledgement.
+    fn has_default_policy(&self) -> bool {
+        let options = &self.options;
+        // Such a source cannot be acknowledged from the spool, so nothing may be written before it.
+        let waits_for_consumer =
+            options.ack_on == Some(AckOn::Processed) && self.source.origin.acks.is_yes();
+        self.store_is_durable
+            && options.delivery.is_none()
+            && options.overflow.is_none()
+            && !self.has_lossy_option()
+            && !waits_for_consumer
+            && !self.has_timer()
+            && !self.is_request
+    }
+
+    /// Returns whether the route keeps the messages that arrive without an acknowledgement, although
+    /// the file does not ask for that. Before a path, each reader's destination decides.
+    pub(super) fn keeps_by_default(&self) -> bool {
+        let handover = self.sink.handover;
+        let confirms = handover.reliable.is_yes() && !handover.is_fan_out();
+        self.has_default_policy()
+            && confirms
+            && !self.sink.expects_live_data
+            && !self.sink.has_readers()
+    }
+
+    /// Returns whether the route leaves that decision to the readers of its path.
+    pub(super) fn lets_readers_keep(&self) -> bool {
+        self.sink.has_readers() && self.has_default_policy()
+    }
+
+    fn keeps(&self) -> Keeps {
+        // The default would evict such dead letters whatever `on_full` says.
+        let has_own_rules = self.options.dead_letter.on_full.is_some()
+            || self.sink.handover.receiver == Receiver::SiteQueues;
+        let is_requested = self.keeps_on_request();
+        if self.keeps_by_default() && !(is_requested && has_own_rules) {
+            Keeps::WhileRoom(self.source.origin.flow.patience())
+        } else if is_requested {
+            Keeps::All
+        } else {
+            Keeps::Acknowledged
+        }
     }
 
     /// Returns whether the file has a key that no at-least-once route may have.
@@ -156,15 +204,11 @@ impl RouteDraft {
 
     /// Returns the guarantees of a one-way route.
     pub(super) fn plan(&self) -> DeliveryPlan {
-        let keeps = if self.keeps_received() {
-            Keeps::All
-        } else {
-            Keeps::Acknowledged
-        };
+        let keeps = self.keeps();
         let source_waits = self.source.origin.flow.is_queue() || self.source.origin.acks.is_yes();
         if self.is_reliable() {
             DeliveryPlan::AtLeastOnce(keeps)
-        } else if keeps == Keeps::All || (source_waits && !self.accepts_loss()) {
+        } else if keeps != Keeps::Acknowledged || (source_waits && !self.accepts_loss()) {
             DeliveryPlan::UntilSent(keeps)
         } else {
             DeliveryPlan::AtMostOnce
@@ -192,7 +236,7 @@ impl RouteDraft {
     }
 
     fn spills(&self) -> bool {
-        self.overflow() == Overflow::Spill
+        self.options.overflow == Some(Overflow::Spill)
     }
 
     /// Returns the reason why the route's messages cannot be spooled to disk, or `None` if they
@@ -258,13 +302,14 @@ impl RouteDraft {
             // Backpressure leaves the message in its queue, where the broker would dead-letter it.
             Some(Overflow::Reject) if rejection_removes_message => Overflow::Block,
             Some(configured) => configured,
+            None if self.spools_by_default() || self.lets_readers_keep() => Overflow::Block,
             None if self.lacks_backpressure() => Overflow::DropNewest,
             None => Overflow::Block,
         }
     }
 
     /// Returns how the route uses its spool. `overflow = "spill"` only adds to the default.
-    pub(super) fn spool_plan(&self, ack_on: AckOn, store_is_durable: bool) -> SpoolPlan {
+    pub(super) fn spool_plan(&self, ack_on: AckOn) -> SpoolPlan {
         if self.spills() {
             let when = if self.is_acked_by_store(ack_on) {
                 Spooling::Always
@@ -276,7 +321,7 @@ impl RouteDraft {
                 while_stopped: self.source.origin.flow.needs_prompt_acks(),
                 ..SpoolPlan::SPILL
             }
-        } else if store_is_durable && self.spools_by_default() {
+        } else if self.spools_by_default() {
             SpoolPlan::DEFAULT
         } else {
             SpoolPlan::TO_UNBLOCK
@@ -288,17 +333,24 @@ impl RouteDraft {
         // A receipt is enough. The route is then at-most-once, but an outage need not cost messages.
         let suits_sink =
             self.sink.handover.confirms >= Level::Receipt && self.spool_obstacle().is_none();
+        let origin = &self.source.origin;
+        let is_needed = if origin.acks.is_yes() && !self.may_acknowledge_from_spool() {
+            false
+        } else if self.keeps() == Keeps::Acknowledged {
+            origin.acks.is_yes() && origin.flow.needs_prompt_acks()
+        } else {
+            !origin.can_all_wait()
+        };
         // A reply must not cost another call.
-        (self.source.origin.flow.needs_prompt_acks() || self.carries_replies())
-            && self.source.origin.acks.is_yes()
+        (is_needed || self.carries_replies())
             && suits_sink
+            && self.store_is_durable
             && self.options.overflow.is_none()
-            && self.may_acknowledge_from_spool()
     }
 
     /// Returns whether the route reads a path, and may spool when it would hold up other readers.
-    pub(super) fn spools_for_other_readers(&self, store_is_durable: bool) -> bool {
-        store_is_durable
+    pub(super) fn spools_for_other_readers(&self) -> bool {
+        self.store_is_durable
             && self.is_reader()
             && matches!(self.options.overflow, None | Some(Overflow::Spill))
             && self.may_acknowledge_from_spool()
@@ -322,12 +374,15 @@ impl RouteDraft {
     pub(super) fn on_unroutable(&self) -> Unroutable {
         let is_queue = self.source.origin.flow == Flow::Queue;
         let has_only_readers = self.unroutable_basis() == UnroutableBasis::Readers;
+        // That the route keeps a publication through an outage does not make it need a subscriber.
+        let needs_receiver =
+            self.is_reliable() && (self.source.origin.acks.is_yes() || self.keeps_on_request());
         match (self.options.on_unroutable, self.sink.unroutable) {
             (Some(configured), _) => configured,
             _ if has_only_readers && is_queue => Unroutable::DeadLetter,
             _ if has_only_readers => Unroutable::Drop,
             _ if is_queue => Unroutable::Retry,
-            (None, Unroutable::DeadLetter) if !self.is_reliable() => Unroutable::Filter,
+            (None, Unroutable::DeadLetter) if !needs_receiver => Unroutable::Filter,
             (None, default) => default,
         }
     }

@@ -83,14 +83,10 @@ pub(super) fn origin_at_readers(writer: &RouteDraft) -> Origin {
 ///
 /// A value that protects messages needs only one writer, so that adding a writer weakens nothing. On
 /// any other value, all must agree.
-pub(super) fn inherit_keys(
-    reader: &RouteDraft,
-    writers: &[&RouteOptions],
-    is_durable: bool,
-) -> RouteOptions {
+pub(super) fn inherit_keys(reader: &RouteDraft, writers: &[&RouteOptions]) -> RouteOptions {
     let errors = |draft: &RouteDraft| {
         let mut problems = Diagnostics::default();
-        draft.check(is_durable, &mut problems);
+        draft.check(&mut problems);
         problems.error_count()
     };
     let mut draft = reader.clone();

@@ -40,6 +40,8 @@ impl<'a> Planner<'a> {
             draft, templates, ..
         } = resolved;
         let options = &draft.options;
+        let patience = draft.source.origin.flow.patience();
+        let patience_at_readers = draft.one_way().lets_readers_keep().then_some(patience);
         let spec = RouteSpec {
             route: Route {
                 readers: self.readers_for_listener(resolved),
@@ -56,8 +58,8 @@ impl<'a> Planner<'a> {
                 None => LossPolicy::Avoid,
             },
             checks_message_size: options.max_message_bytes.is_some(),
-            spools_for_other_readers: draft
-                .spools_for_other_readers(self.scope.settings.store_is_durable),
+            spools_for_other_readers: draft.spools_for_other_readers(),
+            patience_at_readers,
             allows_own_window: !draft.section.has("max_in_flight"),
             ordering_key: templates.ordering_key.clone(),
             headers: options.headers.clone(),

@@ -116,6 +116,7 @@ impl RouteReader<'_> {
             source,
             to,
             sink,
+            store_is_durable: self.scope.settings.store_is_durable,
         })
     }
 

@@ -102,7 +102,6 @@ fn resolve(
     scope: RouteScope<'_>,
     out: &mut Diagnostics,
 ) -> Option<Resolved> {
-    let is_durable = scope.settings.store_is_durable;
     let writers = if Edge::to(own) == Some(Edge::Path) {
         feeders
     } else {
@@ -113,7 +112,7 @@ fn resolve(
     let mut draft = with_origin(own, merged.reduce(Origin::merge)?, scope);
     if own.is_reader() {
         let keys = Vec::from_iter(writers.iter().map(|writer| &writer.draft.options));
-        draft.options = paths::inherit_keys(&draft, &keys, is_durable);
+        draft.options = paths::inherit_keys(&draft, &keys);
     }
     let templates = Templates::parse(&draft, out);
     check_origins(
@@ -159,7 +158,7 @@ fn resolve(
         out,
     );
     Some(Resolved {
-        settings: draft.settings(&route, own.own_policy(), is_durable),
+        settings: draft.settings(&route, own.own_policy()),
         dead_letter_route: dead_letter_route(&draft, writers),
         reply_transform: expressions::compile_reply_transform(&draft, out).map(Arc::new),
         draft,
@@ -248,7 +247,7 @@ fn check_origins(
 ) {
     let check = |draft: &RouteDraft| {
         let mut problems = Diagnostics::default();
-        draft.check(scope.settings.store_is_durable, &mut problems);
+        draft.check(&mut problems);
         if let Some(templates) = templates {
             templates.check_senders(draft, &mut problems);
             expressions::check_withheld_headers(draft, templates, &mut problems);

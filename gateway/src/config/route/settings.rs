@@ -98,12 +98,7 @@ impl RouteDraft {
     }
 
     /// Returns the engine's settings, except those that depend on the open store and on other routes.
-    pub(super) fn settings(
-        &self,
-        route: &Route,
-        own_policy: Option<Policy>,
-        store_is_durable: bool,
-    ) -> RouteSettings {
+    pub(super) fn settings(&self, route: &Route, own_policy: Option<Policy>) -> RouteSettings {
         let options = &self.options;
         let one_way = self.one_way();
         let retry = options.retry;
@@ -129,7 +124,8 @@ impl RouteDraft {
                 options.max_in_flight.get()
             },
             overflow: self.overflow(),
-            spool: one_way.spool_plan(route.ack_on, store_is_durable),
+            spool: one_way.spool_plan(route.ack_on),
+            spools_only_copies: one_way.keeps_by_default() || one_way.lets_readers_keep(),
             accepts_losses: options.delivery == Some(DeliveryClass::AtMostOnce),
             refuses_in_order: self.sink.order != SinkOrder::Pipelined,
             lifetime: self.lifetime(),

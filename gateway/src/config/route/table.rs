@@ -30,8 +30,9 @@ pub struct RouteOptions {
     /// The delivery guarantee. The default is the strongest that both the source and the
     /// destination support, and `check` prints it.
     pub delivery: Option<DeliveryClass>,
-    /// The policy for a new message when the buffer is full. By default, messages at QoS 1 and 2 go to
-    /// the spool, a source without backpressure has `drop-newest`, and all others have `block`.
+    /// The policy for a new message when the buffer is full. By default, it waits at a source that can
+    /// keep it, and otherwise goes to the spool. Only live data, such as QoS 0 for an MQTT broker, is
+    /// dropped.
     pub overflow: Option<Overflow>,
     /// Maximum payload size. The default is `limits.max_message_bytes`.
     pub max_message_bytes: Option<Size<1, GIB>>,

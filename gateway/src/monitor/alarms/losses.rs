@@ -85,7 +85,8 @@ const fn remedy_for_route(cause: LossCause) -> Option<&'static str> {
              The route's own limit is `max_message_bytes`."
         }
         LossCause::Dropped(DropCause::StoreFull) => {
-            "Let the backlog drain, or raise `store.max_bytes` and reload."
+            "Let the backlog drain, or raise `store.max_bytes` and reload. Messages without an \
+             acknowledgement, such as QoS 0, get half of the route's room."
         }
         LossCause::DeadLetterEvicted => AlarmCode::DeadLettersEvicted.kind().remedy,
         _ => return None,

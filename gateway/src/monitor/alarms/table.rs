@@ -413,7 +413,8 @@ alarms! {
     RoutePaused = warning(
         "route_paused",
         "A route has been paused for an hour, counted across restarts.",
-        "Run `weida-gateway routes resume {route}`, or disable the route.",
+        "Run `weida-gateway routes resume {route}`. Disabling the route instead ends its MQTT \
+         subscription, if it has one, and the broker then keeps nothing for it.",
     ),
     StoreNearlyFull = warning(
         "store_nearly_full",

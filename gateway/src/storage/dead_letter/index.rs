@@ -82,6 +82,8 @@ pub(crate) struct DeadLetterIndex {
     pub(super) busy: HashSet<u64>,
     /// The overflow of each full queue or subscription, by the hash of its path.
     overflow: Groups,
+    /// The [expendable](super::expendable) dead letters, by the hash of their topic.
+    expendable: Groups,
     /// The other dead letters, by the hash of their topic.
     topics: Groups,
     /// The number of dead letters of each split message.
@@ -97,6 +99,8 @@ pub(crate) struct DeadLetterIndex {
 #[derive(Clone, Debug, Default)]
 struct Tail {
     start: u64,
+    /// None below this number is expendable.
+    searched: u64,
     messages: usize,
     /// The payload bytes. They are an estimate after a restart.
     bytes: u64,
@@ -110,12 +114,14 @@ type Groups = HashMap<u64, (u64, BTreeSet<u64>)>;
 /// The space that one dead letter uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeadLetterUsage {
-    bytes: u64,
+    pub(super) bytes: u64,
     topic: u64,
     /// See [`DeadLetterGroup::id`].
     pub(crate) group: u64,
     /// The hash of the queue or subscription that gave the message up because it was full.
     pub(super) overflow_of: Option<u64>,
+    /// See [`expendable`](super::expendable).
+    pub(super) is_expendable: bool,
     /// See [`MessageRow::part_of`](crate::storage::MessageRow::part_of). `None` for the overflow of a subscription.
     part_of: Option<u64>,
     /// Whether the payload is missing because it was too large or unreadable at the source. Such a
@@ -152,6 +158,7 @@ impl DeadLetterIndex {
         DeadLetterUsage {
             group: self.hasher.hash_one((&row.cause, words)),
             overflow_of,
+            is_expendable: overflow_of.is_none() && message.is_kept_while_room(),
             part_of: if is_overflow { None } else { message.part_of() },
             lacks_payload: message.payload.is_empty()
                 && !was_read
@@ -205,6 +212,7 @@ impl DeadLetterIndex {
         self.next_number = self.next_number.max(last + 1);
         self.tail = Some(Tail {
             start,
+            searched: start,
             messages,
             bytes,
             groups: HashMap::new(),
@@ -226,6 +234,50 @@ impl DeadLetterIndex {
         }
     }
 
+    pub(super) fn has_expendable(&self) -> bool {
+        !self.expendable.is_empty()
+    }
+
+    /// Returns whether the indexed expendable dead letters are enough to choose from. Otherwise the
+    /// only one of a quiet topic could be evicted while the tail has a flood.
+    pub(super) fn has_expendable_to_spare(&self) -> bool {
+        let mut topics = self.expendable.values();
+        topics.len() >= self.limits.page_rows || topics.any(|(_, numbers)| numbers.len() > 1)
+    }
+
+    /// Returns the number from which the tail may have expendable dead letters.
+    pub(super) fn search_from(&self) -> Option<u64> {
+        let tail = self.tail.as_ref()?;
+        let start = tail.start.max(tail.searched);
+        (start < self.next_number).then_some(start)
+    }
+
+    /// Indexes the expendable ones of `found`, which are the rows of the tail that follow
+    /// [`search_from`](Self::search_from), up to `end`.
+    pub(super) fn index_expendable(&mut self, found: Vec<(u64, DeadLetterUsage)>, end: u64) {
+        for (number, usage) in found {
+            if usage.is_expendable && self.is_in_tail(number) {
+                self.leave_tail(usage);
+                self.index(number, usage);
+            }
+        }
+        if let Some(tail) = &mut self.tail {
+            tail.searched = end;
+        }
+    }
+
+    /// Like [`take`](Self::take), for the oldest expendable dead letter of the topic that uses the most
+    /// space.
+    pub(super) fn take_expendable(&mut self) -> Option<(u64, DeadLetterUsage)> {
+        let (_, numbers) = self.expendable.values().max_by_key(|(bytes, numbers)| {
+            let space = bytes + numbers.len() as u64 * ROW_OVERHEAD_BYTES;
+            (space, std::cmp::Reverse(numbers.first()))
+        })?;
+        let number = *numbers.first()?;
+        self.busy.insert(number);
+        Some((number, self.remove(number)?))
+    }
+
     /// Adds a dead letter to the index, or to the tail if the index is full.
     pub(crate) fn insert(&mut self, number: u64, usage: DeadLetterUsage) {
         // The limits of these are enforced with the index.
@@ -236,6 +288,11 @@ impl DeadLetterIndex {
         self.next_number = self.next_number.max(number + 1);
         match &mut self.tail {
             Some(tail) if is_ordinary && number >= tail.start => {
+                if usage.is_expendable {
+                    tail.searched = tail.searched.min(number);
+                } else if tail.searched == number {
+                    tail.searched += 1;
+                }
                 tail.messages += 1;
                 tail.bytes += usage.bytes;
                 if tail.groups.len() < MAX_TAIL_GROUPS || tail.groups.contains_key(&usage.group) {
@@ -341,6 +398,7 @@ impl DeadLetterIndex {
     const fn groups_of(&mut self, usage: DeadLetterUsage) -> (&mut Groups, u64) {
         match usage.overflow_of {
             Some(subscription) => (&mut self.overflow, subscription),
+            None if usage.is_expendable => (&mut self.expendable, usage.topic),
             None => (&mut self.topics, usage.topic),
         }
     }
@@ -386,6 +444,13 @@ impl DeadLetterIndex {
         bounds.max_messages = bounds.max_messages.min(max_count);
     }
 
+    /// Returns whether the `new` dead letter does not fit. An empty queue takes one of any size.
+    pub(super) fn is_full(&self, new: DeadLetterUsage, bounds: &DeadLetterBounds) -> bool {
+        let (count, bytes) = self.size_of(new.overflow_of.is_some());
+        let too_many = count >= bounds.max_messages && self.would_count(new);
+        count > 0 && (too_many || bytes + new.bytes > bounds.max_bytes)
+    }
+
     /// Evicts dead letters from the index until the `new` one fits, and returns the
     /// evicted entries. Returns `None` if the queue is full and the route's policy does not evict.
     ///
@@ -398,11 +463,19 @@ impl DeadLetterIndex {
     ) -> Option<Vec<(u64, DeadLetterUsage)>> {
         let mut evicted = Vec::new();
         let is_overflow = new.overflow_of.is_some();
-        while let (count @ 1.., bytes) = self.size_of(is_overflow) {
+        while !is_overflow
+            && self.is_full(new, bounds)
+            && let Some(victim) = self.take_expendable()
+        {
+            evicted.push(victim);
+        }
+        // The queue may stay beyond its limit until the next dead letter has evicted more of them.
+        if !evicted.is_empty() {
+            return Some(evicted);
+        }
+        while self.is_full(new, bounds) {
+            let count = self.size_of(is_overflow).0;
             let too_many = count >= bounds.max_messages && self.would_count(new);
-            if !too_many && bytes + new.bytes <= bounds.max_bytes {
-                break;
-            }
             let victim = match bounds.on_full {
                 _ if is_overflow => {
                     if !bounds.evicts_overflow {
@@ -412,6 +485,7 @@ impl DeadLetterIndex {
                     let (_, numbers) = subscriptions.max_by_key(|(_, numbers)| numbers.len())?;
                     *numbers.first()?
                 }
+                _ if new.is_expendable => return None,
                 DeadLetterOverflow::Block | DeadLetterOverflow::Refuse => return None,
                 // The caller indexes more of the tail before the next dead letter.
                 _ if self.topics.is_empty() => break,
@@ -510,6 +584,7 @@ mod tests {
                     topic: 0,
                     group: 0,
                     overflow_of,
+                    is_expendable: false,
                     part_of: None,
                     lacks_payload: false,
                     has_removed_filter: false,

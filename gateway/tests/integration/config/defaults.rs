@@ -2,7 +2,7 @@
 
 use weida_engine::adapter::DeadLetterOverflow as OnFull;
 use weida_engine::engine::{DeadLetterTarget, Overflow, SpoolPlan, Spooling, Unroutable};
-use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, Keeps};
+use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, Keeps, Patience};
 use weida_gateway::config::{RouteConfig, summary};
 
 use crate::common::config::{codes, load_with};
@@ -77,7 +77,7 @@ fn spill_adds_to_the_default_spool() {
 }
 
 #[test]
-fn only_routes_from_mqtt_spool_by_default() {
+fn only_routes_whose_source_cannot_keep_a_backlog_spool_by_default() {
     let spools = |from, to, keys| route(from, to, keys).settings.spool == SpoolPlan::DEFAULT;
     for from in [MQTT, CLIENTS] {
         for to in [TO_PEER, TO_EXCHANGE, TO_CLIENTS, "broker = 'nats'"] {
@@ -93,9 +93,11 @@ fn only_routes_from_mqtt_spool_by_default() {
             assert!(!spools(from, TO_PEER, keys), "{keys}");
         }
     }
-    for from in [QUEUE, STREAM, SUBJECT, LINK] {
+    for from in [QUEUE, STREAM, LINK, "socket = 'pull'"] {
         assert!(!spools(from, TO_PEER, ""), "{from}");
     }
+    assert!(spools(SUBJECT, TO_PEER, "") && !spools(SUBJECT, TO_CLIENTS, ""));
+    assert!(spools(SUBJECT, TO_CLIENTS, "delivery = 'at-least-once'"));
 }
 
 #[test]
@@ -149,6 +151,7 @@ fn on_unroutable_default_depends_on_the_source_and_can_be_overridden() {
         (&temporary, TO_CLIENTS, Unroutable::Filter),
         (MQTT, TO_PEER, Unroutable::Retry),
         (MQTT, TO_EXCHANGE, Unroutable::DeadLetter),
+        (SUBJECT, TO_EXCHANGE, Unroutable::Filter),
     ] {
         assert_eq!(
             route(from, to, "").settings.on_unroutable,
@@ -195,9 +198,71 @@ fn route_that_asks_to_keep_messages_is_at_least_once_without_acknowledgements() 
         ("dead_letter.to = 'store'", true),
         ("overflow = 'spill'\ndelivery = 'at-most-once'", false),
     ] {
-        let settings = route(SUBJECT, TO_EXCHANGE, keys).settings.clone();
+        let settings = route(SUBJECT, TO_CLIENTS, keys).settings.clone();
         assert_eq!(settings.plan.keeps_all(), is_kept, "{keys}");
         assert_eq!(settings.plan.best().resends(), is_kept, "{keys}");
+    }
+}
+
+#[test]
+fn message_without_an_acknowledgement_is_kept_unless_it_is_live_data() {
+    let confirming = [
+        TO_PEER,
+        TO_EXCHANGE,
+        "broker = 'hook', path = '/in'",
+        "broker = 'kafka', topic = 'b'",
+        "broker = 'nats', subject = 'b.{topic}', expect_stream = 'B'",
+        "listener = 'amqp', address = '/out'",
+        "weida = '/out', pattern = 'queue'",
+    ];
+    let live = [
+        TO_CLIENTS,
+        "broker = 'mosquitto', topic = 'b/{topic}', retain = true",
+        "broker = 'nats', subject = 'b.{topic}'",
+        "socket = 'push'",
+    ];
+    for (from, patience) in [
+        (SUBJECT, Patience::None),
+        (MQTT, Patience::Brief),
+        (CLIENTS, Patience::WhileMoving),
+        ("socket = 'pull'", Patience::Unlimited),
+    ] {
+        for to in confirming {
+            let settings = route(from, to, "").settings.clone();
+            let plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(patience));
+            assert_eq!(settings.plan, plan, "{from} to {to}");
+            assert_eq!(settings.overflow, Overflow::Block);
+            assert_eq!(settings.dead_letter, DeadLetterTarget::Store);
+            assert!(!settings.spool.spills, "that would open a further session");
+        }
+        // A PULL socket needs a destination that pushes.
+        let to_subscribers = "weida = '/out', pattern = 'publish'";
+        let subscribers = (patience != Patience::Unlimited).then_some(to_subscribers);
+        for to in live.into_iter().chain(subscribers) {
+            let plan = route(from, to, "").settings.plan;
+            assert!(!plan.keeps_unacknowledged(), "{from} to {to}");
+        }
+    }
+    for (keys, keeps) in [
+        (
+            "dead_letter.to = 'store'",
+            Some(Keeps::WhileRoom(Patience::Brief)),
+        ),
+        (
+            "dead_letter = { to = 'store', on_full = 'block' }",
+            Some(Keeps::All),
+        ),
+        ("overflow = 'spill'", Some(Keeps::All)),
+        ("delivery = 'at-least-once'", Some(Keeps::All)),
+        ("overflow = 'block'", Some(Keeps::Acknowledged)),
+        ("[store]\nengine = 'memory'", Some(Keeps::Acknowledged)),
+        ("delivery = 'at-most-once'", None),
+    ] {
+        assert_eq!(
+            route(MQTT, TO_PEER, keys).settings.plan.keeps(),
+            keeps,
+            "{keys}"
+        );
     }
 }
 
@@ -288,7 +353,7 @@ fn memory_bound_names_what_a_broker_sizes() {
 #[test]
 fn adapters_see_a_change_of_each_key_that_they_use() {
     let spec = |keys| route(QUEUE, TO_PEER, keys).spec;
-    assert_eq!(spec(""), spec("overflow = 'block'"));
+    assert_eq!(spec(""), spec("dead_letter.to = 'store'"));
     for keys in [
         "max_in_flight = 256",
         "delivery = 'at-least-once'",

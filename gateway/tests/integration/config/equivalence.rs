@@ -73,11 +73,16 @@ const SOURCES: [End; 19] = [
     ("timer", "", "every = '1s'"),
 ];
 
-/// A destination that confirms messages, and one that does not.
-const DESTINATIONS: [End; 2] = [
+/// Two destinations that confirm messages, of which MQTT has live data, and one that does not.
+const DESTINATIONS: [End; 3] = [
     (
         "MQTT broker",
         "[[broker]]\nname = 'out'\nurl = 'mqtt://out'",
+        "broker = 'out'",
+    ),
+    (
+        "HTTP server",
+        "[[broker]]\nname = 'out'\nurl = 'http://out'",
         "broker = 'out'",
     ),
     (

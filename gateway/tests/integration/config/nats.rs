@@ -132,14 +132,14 @@ fn only_a_nats_consumer_supports_dead_lettering_at_the_broker() {
 }
 
 #[test]
-fn only_nats_streams_and_buckets_give_at_least_once_by_default() {
+fn any_nats_source_but_only_a_stream_or_bucket_as_destination_gives_at_least_once() {
     let reliable = "delivery = 'at-least-once'";
     assert_eq!(codes(source(CONSUMER, reliable)), NONE);
     for keys in ["subject = 'a.*'", "bucket = 'B'"] {
         assert_eq!(codes(source(keys, reliable)), NONE, "{keys}");
         assert_eq!(
             assert_valid(source(keys, "")).routes[0].route.delivery(),
-            DeliveryClass::AtMostOnce
+            DeliveryClass::AtLeastOnce
         );
     }
     assert_eq!(codes(sink(PULL, "subject = 'a'", reliable)), ["E038"]);

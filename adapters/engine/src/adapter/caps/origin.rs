@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::DeadLetterOverflow;
+use crate::Patience;
 
 /// The facts about a source that still hold for its messages behind a path of the gateway.
 ///
@@ -16,6 +17,8 @@ pub struct Origin {
     pub acks: Acks,
     /// What the source does while the route takes no messages.
     pub flow: Flow,
+    /// Whether one of several merged sources cannot wait, although `flow` says so for the others.
+    pub has_impatient_part: bool,
     /// Whether messages must be acknowledged in the order of their arrival. The route then spools a
     /// message that later ones have passed, so that the source keeps sending.
     pub acks_in_order: bool,
@@ -102,6 +105,7 @@ impl Origin {
         },
         acks: Acks::Redelivers,
         flow: Flow::Waits,
+        has_impatient_part: false,
         acks_in_order: false,
         can_retain_undeliverable: true,
         dead_letter_overflow: DeadLetterOverflow::Refuse,
@@ -117,6 +121,7 @@ impl Origin {
     pub fn merge(self, other: Self) -> Self {
         let has_one_queue =
             self.flow != other.flow && (self.flow.is_queue() || other.flow.is_queue());
+        let has_impatient_part = !self.can_all_wait() || !other.can_all_wait();
         Self {
             senders: Senders {
                 has_user_names: self.senders.has_user_names || other.senders.has_user_names,
@@ -136,6 +141,7 @@ impl Origin {
                 (Flow::Impatient, _) | (_, Flow::Impatient) => Flow::Impatient,
                 _ => Flow::Waits,
             },
+            has_impatient_part,
             acks_in_order: self.acks_in_order || other.acks_in_order,
             can_retain_undeliverable: self.can_retain_undeliverable
                 || other.can_retain_undeliverable,
@@ -150,6 +156,12 @@ impl Origin {
             ),
             unbounded_peer_latency: self.unbounded_peer_latency || other.unbounded_peer_latency,
         }
+    }
+
+    /// Returns whether no source loses messages, or stops sending, while the route is full.
+    #[must_use]
+    pub const fn can_all_wait(&self) -> bool {
+        !self.has_impatient_part && matches!(self.flow.patience(), Patience::Unlimited)
     }
 
     /// Returns whether the source can pause while the route is full, without losing messages.
@@ -201,6 +213,19 @@ impl Flow {
     #[must_use]
     pub const fn needs_prompt_acks(self) -> bool {
         matches!(self, Self::Impatient | Self::Discards)
+    }
+
+    /// Returns how long messages without an acknowledgement can wait at the source.
+    #[must_use]
+    pub const fn patience(self) -> Patience {
+        match self {
+            Self::Unpaced => Patience::None,
+            Self::Discards | Self::FanOut => Patience::Brief,
+            Self::Impatient => Patience::WhileMoving,
+            Self::Queue | Self::TemporaryQueue | Self::Waits | Self::Ticks(_) => {
+                Patience::Unlimited
+            }
+        }
     }
 
     /// Returns the period of the timer, if all messages are its ticks.

@@ -74,6 +74,9 @@ pub struct SinkCaps {
     /// Set if the destination's applications expect an at-most-once message to be delivered soon or
     /// forgotten. The exceptions are messages with one of these headers, which it retains.
     pub forgets_unless: Option<&'static [&'static str]>,
+    /// Whether a message that has arrived without an acknowledgement stays live data, although the
+    /// destination could confirm it. Its applications do not expect such a message late or twice.
+    pub expects_live_data: bool,
     /// The texts for display.
     pub texts: SinkTexts,
 }
@@ -106,8 +109,8 @@ pub enum Receiver {
     Peer,
     /// The gateway's store, which provides the levels above [`confirms`](Handover::confirms).
     Store,
-    /// Like `Store`, with a queue for each site. The route also keeps the messages that have arrived
-    /// without an acknowledgement, although the file does not ask for that.
+    /// Like `Store`, with a queue for each site. The route [keeps all](crate::Keeps::All) messages,
+    /// although the file does not ask for that.
     SiteQueues,
     /// The current subscribers, for which the sink does not wait. `ack_on` is always `sent`.
     Subscribers,
@@ -200,6 +203,7 @@ impl SinkCaps {
             address: None,
             unbounded_peer_latency: false,
             forgets_unless: None,
+            expects_live_data: false,
             texts: SinkTexts {
                 initial_status: None,
                 losses: Vec::new(),

@@ -201,7 +201,8 @@ impl Splitter {
     pub(super) fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {
         let settings = self.handle.settings();
         let stores_failures = settings.dead_letter == DeadLetterTarget::Store;
-        let is_tracked = tag.is_some() || (settings.plan.keeps_all() && stores_failures);
+        let is_kept = settings.plan.keeps_all() || envelope.is_adopted();
+        let is_tracked = tag.is_some() || (is_kept && stores_failures);
         if tag.is_some() {
             self.outstanding += 1;
         }
@@ -345,12 +346,13 @@ impl Splitter {
                 outcome: outcome.clone(),
             }));
             if *outcome != Outcome::Unavailable {
-                let count = message.parts.as_ref().map_or(1, |parts| parts.len()) as u64;
-                let bytes = message.envelope.payload.len() as u64;
+                let count = message.parts.as_ref().map_or(1, |parts| parts.len());
+                let topic = message.envelope.topic.as_str().as_bytes();
+                let bytes = message.envelope.payload.len();
                 self.handle
                     .ends
                     .engine()
-                    .discard_many(count, bytes, outcome);
+                    .discard_many(topic, count, bytes, outcome);
             }
         }
         removed.len()

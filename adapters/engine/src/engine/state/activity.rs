@@ -3,19 +3,15 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tracing::warn;
 
 use super::failures::{Failure, FailureRates, Step};
 use super::status::Status;
 use super::{OutcomeClass, RouteCore, State, classify};
 use crate::message::outcome::{DropCause, Outcome, Reason};
-use crate::message::route_id::RouteId;
 use crate::metrics::{LatencyRecorder, RouteState};
 
 /// How long a route counts as flowing after its last message, and a failure outranks a newer wait.
 pub(super) const RECENT: Duration = Duration::from_secs(10);
-/// A failure is logged only after this long without one.
-const QUIET_BEFORE_LOG: Duration = Duration::from_secs(60);
 /// The longest time between two signs of an upload. The kernel takes up to 64 KiB at once, for
 /// which the slowest supported line needs 16 s.
 const UPLOAD_STEP: Duration = Duration::from_secs(20);
@@ -122,12 +118,9 @@ impl Activity {
         self.last_movement = Some(now);
     }
 
-    /// Records that the route has given up a message, and logs the first of a series.
-    pub(super) fn record_failure(&mut self, route: &RouteId, reason: &Reason, now: Instant) {
-        let previous = self.last_failure.replace((now, reason.clone()));
-        if previous.is_none_or(|(at, _)| at + QUIET_BEFORE_LOG <= now) {
-            warn!(code = "RTE001", %route, %reason, "route cannot deliver a message");
-        }
+    /// Records that the route has given up a message.
+    pub(super) fn record_failure(&mut self, reason: &Reason, now: Instant) {
+        self.last_failure = Some((now, reason.clone()));
     }
 
     /// Records how many messages wait at the source of the configuration `epoch`.
@@ -158,8 +151,13 @@ impl Activity {
         last.is_some_and(|last| at < last + RECENT) || self.is_uploading(at)
     }
 
+    /// Returns whether a message has left the route within the last `time`.
+    pub(super) fn has_moved_within(&self, time: Duration, now: Instant) -> bool {
+        self.last_movement.is_none_or(|at| now < at + time)
+    }
+
     fn has_moved(&self, now: Instant) -> bool {
-        self.last_movement.is_none_or(|at| now < at + STALLED_AFTER) || self.is_uploading(now)
+        self.has_moved_within(STALLED_AFTER, now) || self.is_uploading(now)
     }
 
     pub(super) fn is_uploading(&self, now: Instant) -> bool {

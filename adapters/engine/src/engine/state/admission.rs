@@ -1,11 +1,16 @@
 //! Decides whether a route takes the next message of a source, and applies the `overflow` policy
 //! when it is full. [`admit`](super::admit) carries out the decision.
 
+use std::time::Duration;
+
 use tokio::time::Instant;
 
+use super::activity::Activity;
+use super::adopted_rows::AdoptedRows;
 use super::buffer_shares::{BufferShares, Usage};
 use super::controls::{Controls, Phase};
 use super::sender::key_of;
+use super::sources::{STARVED_AFTER, Sources};
 use super::spool::{Backlog, Spool};
 use super::spool_policy::{
     KeyIsolation, NewMessage, SPOOL_AFTER, SpoolLevel, SpoolPolicy, SpoolReason,
@@ -13,7 +18,12 @@ use super::spool_policy::{
 use super::{ENTRY_OVERHEAD, PendingMessage, SourceOptions};
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::{Overflow, RouteSettings};
+use crate::message::envelope::Patience;
 use crate::message::outcome::{DropCause, Outcome, Refusal};
+
+/// How long a message from a source with [brief patience](Patience::Brief) waits for the buffer. A
+/// burst to a fast destination then costs no write, and a stock Mosquitto does not overflow.
+const BRIEF_WAIT: Duration = Duration::from_millis(250);
 
 /// The admission decision for the first message of a source's backlog.
 pub(super) enum Admission {
@@ -25,8 +35,8 @@ pub(super) enum Admission {
     Queue,
     /// Write it to the spool.
     Spill(SpoolReason),
-    /// Queue it ahead of the messages on disk, without a row. This is only for a best-effort
-    /// message. Others are written first, and may pass in `place_arrival`.
+    /// Queue it ahead of the messages on disk, without a row, as a best-effort message. Others
+    /// are written first, and may pass in `place_arrival`.
     PassBacklog,
     /// Finish it at once.
     Finish(Outcome),
@@ -35,6 +45,7 @@ pub(super) enum Admission {
 }
 
 const DROP: Admission = Admission::Finish(Outcome::Dropped(DropCause::QueueFull));
+const NO_ROOM: Admission = Admission::Finish(Outcome::Dropped(DropCause::StoreFull));
 const REFUSE: Admission = Admission::Finish(Outcome::Refused(Refusal::QueueFull));
 
 /// The next message of a source, and everything that its admission depends on.
@@ -53,12 +64,14 @@ pub(super) struct AdmissionCheck<'a> {
     pub(super) policy: &'a SpoolPolicy,
     pub(super) spool: &'a Spool,
     pub(super) backlog: &'a Backlog,
+    pub(super) adopted_rows: &'a AdoptedRows,
+    pub(super) activity: &'a Activity,
+    pub(super) sources: &'a Sources,
     pub(super) usage: Usage,
+    pub(super) is_store_failing: bool,
     pub(super) is_connected: bool,
     /// Whether the route takes no messages until an operator acts.
     pub(super) is_stopped: bool,
-    /// Whether a source has a one-way message waiting that is not best-effort.
-    pub(super) has_reliable_pending: bool,
     pub(super) open_requests: usize,
     pub(super) pending_dead_letters: usize,
     pub(super) now: Instant,
@@ -76,7 +89,10 @@ impl AdmissionCheck<'_> {
             _ if message.verdict.is_some() => self.admit_decided(),
             // A timer has at most one call open, and does not make up for the ticks meanwhile.
             _ if self.follows_open_tick => Admission::Finish(Outcome::Expired),
-            Guarantee::AtLeastOnce | Guarantee::UntilSent => self.admit_kept(),
+            Guarantee::AtLeastOnce | Guarantee::UntilSent => match self.patience() {
+                Patience::Unlimited => self.admit_kept(),
+                patience => self.admit_while_room(patience),
+            },
             Guarantee::AtMostOnce => self.admit_at_most_once(),
             Guarantee::BestEffort => self.admit_best_effort(),
         };
@@ -125,6 +141,70 @@ impl AdmissionCheck<'_> {
             .unwrap_or_else(|| self.queue_or_overflow(may_overflow))
     }
 
+    /// Returns the patience of the message's source, if the spool is what saves that source from
+    /// losing messages.
+    fn patience(&self) -> Patience {
+        match self.message.envelope.kept_while_room {
+            Some(patience) if self.settings.spool.takes_late() && !self.options.replay => patience,
+            Some(_) | None => Patience::Unlimited,
+        }
+    }
+
+    /// Decides on a message that the route [keeps while it has room](crate::Keeps::WhileRoom). It
+    /// waits as long as that costs nothing, and then goes to the spool.
+    fn admit_while_room(&self, patience: Patience) -> Admission {
+        let is_running = self.is_connected && !self.is_stopped && self.key == KeyIsolation::None;
+        // A sender that slows down is why the route is behind, and loses nothing by that.
+        let is_late = patience != Patience::WhileMoving && self.policy.is_behind(self.now);
+        let is_prompt = is_running && !is_late;
+        if is_prompt && self.can_queue() {
+            return Admission::Queue;
+        }
+        let has_room = self.adopted_rows.has_room() && !self.is_store_failing;
+        if is_prompt && !self.sources.has_reliable_pending() && self.may_wait(patience, has_room) {
+            // Another writer of the path may have no patience at all.
+            let others_may_go_on = self.exceeds_share || self.settings.is_reader();
+            return if others_may_go_on {
+                Admission::NextSource
+            } else {
+                Admission::Wait
+            };
+        }
+        if has_room {
+            return self.spill_if_room(SpoolReason::Late);
+        }
+        // Other messages may have filled the store, which must not stop the live ones.
+        let key = key_of(&self.message.envelope, self.settings);
+        let is_behind_rows = self.key != KeyIsolation::None
+            || (!self.spool.is_drained() && self.spool.may_have_key(key));
+        let sender = self.message.sender;
+        if !is_behind_rows && self.shares.can_pass(sender, self.size(), self.usage) {
+            Admission::PassBacklog
+        } else {
+            NO_ROOM
+        }
+    }
+
+    /// Returns whether a source without acknowledgements can wait for a route that is delivering.
+    fn may_wait(&self, patience: Patience, spool_has_room: bool) -> bool {
+        let waits_for_buffer = self.spool.is_drained();
+        match patience {
+            Patience::None => false,
+            Patience::Brief => {
+                waits_for_buffer && self.now < self.message.envelope.received_at + BRIEF_WAIT
+            }
+            Patience::WhileMoving => {
+                // Behind a backlog, the sender gets a buffer's worth of rows, and then one for
+                // each delivery.
+                let is_ahead = self.adopted_rows.is_ahead_by(self.settings.buffer_messages);
+                (waits_for_buffer || is_ahead || !spool_has_room)
+                    && self.activity.has_moved_within(STARVED_AFTER, self.now)
+                    && !self.sources.is_next_starved(self.now)
+            }
+            Patience::Unlimited => true,
+        }
+    }
+
     /// Decides on a message that a crash may lose. It is spooled only if the plan says so.
     fn admit_at_most_once(&self) -> Admission {
         let spools_late = self.policy.plans_to_spool(self.options.when_slow);
@@ -155,7 +235,8 @@ impl AdmissionCheck<'_> {
     fn admit_request(&self) -> Admission {
         if self.is_held_back() {
             // It must not keep the one-way messages behind it from the spool.
-            let is_in_the_way = self.settings.spool.while_stopped && self.has_reliable_pending;
+            let is_in_the_way =
+                self.settings.spool.while_stopped && self.sources.has_reliable_pending();
             return if is_in_the_way {
                 REFUSE
             } else {
@@ -237,7 +318,7 @@ impl AdmissionCheck<'_> {
         let is_running = self.is_connected && !self.is_stopped;
         // The messages behind a part are still in the splitter, and may need the spool.
         let is_in_the_way =
-            self.has_reliable_pending || (envelope.is_part && (has_rows || !is_running));
+            self.sources.has_reliable_pending() || (envelope.is_part && (has_rows || !is_running));
         let sender = self.message.sender.at_most_once();
         if (is_in_the_way || has_rows) && self.shares.can_pass(sender, self.size(), self.usage) {
             return Admission::PassBacklog;

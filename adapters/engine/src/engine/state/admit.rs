@@ -2,6 +2,7 @@
 //! [`AdmissionCheck`] decides, or gives them back.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use tokio::time::Instant;
 
@@ -13,6 +14,7 @@ use super::{
 };
 use crate::engine::ack::AckAction;
 use crate::engine::counters::MessageKind;
+use crate::message::envelope::{Envelope, Patience, SourceMode};
 use crate::message::outcome::{DropCause, Outcome};
 use crate::metrics::RetryCause;
 
@@ -38,7 +40,7 @@ impl RouteCore {
         for message in source.backlog {
             // The source redelivers the others, and they are counted then.
             if !message.envelope.is_kept_by_source() {
-                self.discard(1, message.envelope.payload.len() as u64, &lost, now);
+                self.discard_envelope(&message.envelope, &lost, now);
             }
         }
         for message in source.requests {
@@ -63,26 +65,42 @@ impl RouteCore {
         self.activity.record_input(now);
         // Backpressure does not stop a QoS 0 publisher. The messages in front of its own are
         // spooled too, to keep their order.
-        let must_spool = self.is_stopped()
-            && !self.settings.source_is_queue
-            && batch.iter().any(|message| message.envelope.is_adopted());
+        let must_be_kept = |message: &PendingMessage| {
+            message.envelope.is_adopted() && !message.envelope.is_kept_while_room()
+        };
+        let must_spool =
+            self.is_stopped() && !self.settings.source_is_queue && batch.iter().any(must_be_kept);
         self.sources.set_must_spool(id, must_spool);
-        self.sources.append(id, batch);
+        self.sources.append(id, batch, now);
         self.sources.prioritize(id);
         self.admit_backlogs(now);
     }
 
+    fn discard_envelope(&mut self, envelope: &Envelope, outcome: &Outcome, now: Instant) {
+        let topic = envelope.topic.as_str().as_bytes();
+        self.discard(topic, 1, envelope.payload.len(), outcome, now);
+    }
+
     /// Counts messages that never became entries.
-    pub(crate) fn discard(&mut self, messages: u64, bytes: u64, outcome: &Outcome, now: Instant) {
+    pub(crate) fn discard(
+        &mut self,
+        topic: &[u8],
+        messages: usize,
+        bytes: usize,
+        outcome: &Outcome,
+        now: Instant,
+    ) {
         self.activity.record_input(now);
-        self.counters.receive_many(messages, bytes);
+        self.counters.receive_many(messages as u64, bytes as u64);
+        self.losses.record(&self.name, topic, outcome, None, now);
         // The route's own time limits apply only to entries.
         let kind = if self.settings.tick_period.is_some() {
             MessageKind::Tick
         } else {
             MessageKind::WithSenderExpiry
         };
-        self.counters.finish(messages, bytes, outcome, kind);
+        self.counters
+            .finish(messages as u64, bytes as u64, outcome, kind);
     }
 
     /// Drops the at-most-once messages in a backlog, which the source's flow control does not
@@ -110,7 +128,7 @@ impl RouteCore {
             seen > keep
         });
         for message in &shed {
-            self.discard(1, message.envelope.payload.len() as u64, &outcome, now);
+            self.discard_envelope(&message.envelope, &outcome, now);
             self.sources
                 .report(id, message, AckAction::Acknowledge, outcome.clone());
         }
@@ -126,7 +144,7 @@ impl RouteCore {
         has_copies: bool,
         now: Instant,
     ) {
-        self.sources.append(id, batch);
+        self.sources.append(id, batch, now);
 
         let is_recalled = |entry: &Entry| {
             entry.redelivers() && entry.source.is_some_and(|(source, _)| source == id)
@@ -188,7 +206,7 @@ impl RouteCore {
             if matches!(admission, Admission::Wait) {
                 return;
             }
-            let Some((id, message)) = self.sources.pop() else {
+            let Some((id, message)) = self.sources.pop(now) else {
                 return;
             };
             self.admit(id, message, admission, now);
@@ -226,10 +244,13 @@ impl RouteCore {
             policy: &self.spool_policy,
             spool: &self.spool,
             backlog: &self.backlog,
+            adopted_rows: &self.adopted_rows,
+            activity: &self.activity,
+            sources: &self.sources,
             usage,
+            is_store_failing: self.calls.is_failing(),
             is_connected: self.is_connected(),
             is_stopped: self.is_stopped(),
-            has_reliable_pending: self.sources.has_reliable_pending(),
             open_requests: self.open_requests.messages,
             pending_dead_letters: self.dead_letters.len(),
             now,
@@ -278,6 +299,13 @@ impl RouteCore {
         self.track_value(&mut message, now);
         let verdict = message.verdict.take();
         let passes = matches!(admission, Admission::PassBacklog);
+        // The spool has no room for this message, so it must not get a row later either.
+        if passes && message.envelope.is_kept_while_room() {
+            let envelope = Arc::make_mut(&mut message.envelope);
+            envelope.source_mode = SourceMode::Unacknowledged;
+            envelope.kept_while_room = None;
+            envelope.prior_guarantee = None;
+        }
         // Such a message does not wait for the reliable ones of its sender that are in memory
         // either.
         let may_pass = self
@@ -309,6 +337,9 @@ impl RouteCore {
                 // A source that would rather wait gets one row for every second delivery.
                 if !self.sources.options(id).when_slow.follows_plan() {
                     self.backlog.use_shared_row();
+                }
+                if self.entries[index].envelope.kept_while_room == Some(Patience::WhileMoving) {
+                    self.adopted_rows.add_lead(self.settings.buffer_messages);
                 }
                 if reason == SpoolReason::Shutdown {
                     self.entries[index].limit_stored_lifetime(now);

@@ -313,6 +313,7 @@ impl RouteCore {
         self.activity.record_delivery(now);
         self.outage.record_progress(&mut self.sources);
         self.backlog.record_delivery();
+        self.adopted_rows.record_delivery();
         let is_healthy = self.keys.record_delivery(key);
         self.evidence.record_delivery(key, seq, serial, is_healthy);
         // During an outage, the retries of many keys are spaced out beyond the longest backoff. The
@@ -429,7 +430,18 @@ impl RouteCore {
 
     /// Finishes an entry that is in no queue: counts it, reports to its source and deletes it from
     /// the spool.
-    pub(super) fn finish(&mut self, index: usize, mut outcome: Outcome, now: Instant) {
+    pub(super) fn finish(&mut self, index: usize, outcome: Outcome, now: Instant) {
+        self.finish_with_reason(index, outcome, None, now);
+    }
+
+    /// Like [`finish`](Self::finish), with the `reason` that the log gives for a loss.
+    pub(super) fn finish_with_reason(
+        &mut self,
+        index: usize,
+        mut outcome: Outcome,
+        reason: Option<&Reason>,
+        now: Instant,
+    ) {
         let entry = &mut self.entries[index];
         // A message that the destination has accepted counts as delivered, unless it returns to its
         // source together with the earlier ones of its key.
@@ -472,11 +484,21 @@ impl RouteCore {
             };
             let bytes = entry.envelope.payload.len() as u64;
             self.counters.finish(1, bytes, counted, kind);
+            // The next tick replaces one that has expired, and a sender has chosen its own expiry.
+            let is_expected = matches!(counted, Outcome::Expired) && kind != MessageKind::Other;
+            if !is_expected {
+                let topic = entry.envelope.topic.as_str().as_bytes();
+                self.losses.record(&self.name, topic, counted, reason, now);
+            }
+        } else if reason.is_some() {
+            let topic = entry.envelope.topic.as_str().as_bytes();
+            self.losses.record(&self.name, topic, &outcome, reason, now);
         }
         self.acknowledge(index, action, outcome, now);
         let entry = self.remove(index);
         // A pending write may have created the row, even if it reported a failure.
         if entry.row != Row::None {
+            self.adopted_rows.remove(&entry);
             self.calls.remove_row(entry.seq);
         }
     }

@@ -13,6 +13,7 @@ use crate::engine::ack::AckAction;
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::DeadLetterTarget;
 use crate::engine::store::StoreUnavailable;
+use crate::message::envelope::Patience;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 
 impl RouteCore {
@@ -37,7 +38,17 @@ impl RouteCore {
             let rates = &mut self.activity.rates;
             rates.record_failure(Step::Destination, reason.clone(), now);
         }
-        self.activity.record_failure(&self.name, &reason, now);
+        self.activity.record_failure(&reason, now);
+        let entry = &mut self.entries[index];
+        let is_passed_on = matches!(
+            entry.guarantee,
+            Guarantee::AtMostOnce | Guarantee::BestEffort
+        );
+        let is_kept_for_reader = is_passed_on && self.sink.has_keeping_reader && self.has_store;
+        if is_kept_for_reader {
+            Arc::make_mut(&mut entry.envelope).kept_while_room = Some(Patience::Unlimited);
+            return self.dead_letters.insert(index, entry, cause, reason, false);
+        }
         let entry = &self.entries[index];
         let gets_dead_letter = match entry.guarantee {
             Guarantee::AtLeastOnce | Guarantee::UntilSent | Guarantee::AtMostOnce => true,
@@ -51,16 +62,23 @@ impl RouteCore {
             }
         };
         if !gets_dead_letter {
-            return self.finish(index, outcome, now);
+            return self.finish_with_reason(index, outcome, Some(&reason), now);
         }
         // A replayed message has no broker that could keep it.
         let is_at_broker = |(id, _): (usize, _)| !self.sources[id].options.replay;
         let can_return = entry.row == Row::None && entry.source.is_some_and(is_at_broker);
-        match self.settings.policy_for(&entry.envelope).dead_letter {
+        let target = match self.settings.policy_for(&entry.envelope).dead_letter {
+            // The messages that senders rely on must not stop at one that has no acknowledgement.
+            DeadLetterTarget::Stop if entry.envelope.is_kept_while_room() => {
+                DeadLetterTarget::Store
+            }
+            target => target,
+        };
+        match target {
             DeadLetterTarget::Source if can_return => {
                 let outcome = Outcome::DeadLettered(cause);
                 self.acknowledge(index, AckAction::Reject, outcome.clone(), now);
-                self.finish(index, outcome, now);
+                self.finish_with_reason(index, outcome, Some(&reason), now);
             }
             // The source is about to redeliver the message, and it can be rejected then.
             DeadLetterTarget::Source if entry.recalled => {
@@ -72,7 +90,7 @@ impl RouteCore {
                 self.dead_letters.insert(index, entry, cause, reason, false);
             }
             DeadLetterTarget::Source | DeadLetterTarget::Store | DeadLetterTarget::Discard => {
-                self.finish(index, outcome, now);
+                self.finish_with_reason(index, outcome, Some(&reason), now);
             }
             DeadLetterTarget::Stop => self.halt_at(index, cause, reason, now),
         }
@@ -115,6 +133,7 @@ impl RouteCore {
         };
         let index = pending.index;
         let cause = pending.letter.cause;
+        let reason = pending.letter.reason.clone();
         let entry = &self.entries[index];
         // A sender that gets no acknowledgements cannot be notified, but must not stop the route
         // either.
@@ -122,6 +141,7 @@ impl RouteCore {
         let can_refuse = entry.row == Row::None && (entry.source.is_some() || may_shed);
         let outcome = match result {
             Ok(()) => Outcome::DeadLettered(cause),
+            Err(_) if entry.envelope.is_kept_while_room() => Outcome::Dropped(DropCause::StoreFull),
             Err(_) if can_refuse && self.settings.refuse_when_dead_letters_full => {
                 Outcome::Dropped(DropCause::StoreFull)
             }
@@ -136,7 +156,7 @@ impl RouteCore {
         }
         self.dead_letters.remove(seq);
         self.outage.record_progress(&mut self.sources);
-        self.finish(index, outcome, now);
+        self.finish_with_reason(index, outcome, Some(&reason), now);
     }
 
     /// Resumes a halted route, and retries the message that halted it if possible.
@@ -150,7 +170,8 @@ impl RouteCore {
                     self.finish(index, Outcome::Unavailable, now);
                 }
                 cause if self.settings.dead_letter == DeadLetterTarget::Stop => {
-                    self.finish(index, Outcome::Dropped(cause), now);
+                    let outcome = Outcome::Dropped(cause);
+                    self.finish_with_reason(index, outcome, Some(&letter.reason), now);
                 }
                 // A reload has configured a dead-letter target.
                 cause => self.reject(index, Outcome::Dropped(cause), cause, letter.reason, now),

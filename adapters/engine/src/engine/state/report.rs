@@ -8,8 +8,9 @@
 //!       '-------------------------------------------> Queued
 //! ```
 //!
-//! A held message is written to the spool and then acknowledged, so that it neither blocks its
-//! source nor is lost. Nothing else is stored: forgetting a topic only causes an extra message.
+//! A held message whose sender waits is written to the spool and then acknowledged, so that it
+//! neither blocks its source nor is lost. Nothing else is stored: forgetting a topic only causes an
+//! extra message.
 //!
 //! Intervals are measured between arrival times, so a backlog is thinned like live messages.
 
@@ -84,6 +85,12 @@ impl Reports {
     }
 }
 
+impl Entry {
+    fn is_written_when_held(&self) -> bool {
+        self.guarantee.is_kept() && !self.envelope.is_kept_while_room()
+    }
+}
+
 impl RouteCore {
     /// Compares a message that is being admitted with the newest one of its subject.
     ///
@@ -141,7 +148,7 @@ impl RouteCore {
         let is_due = state.due <= arrival;
         let held = state.held;
         // A message that a crash may lose must not replace one that it may not.
-        let is_kept = |index: usize| self.entries[index].guarantee.is_kept();
+        let is_kept = |index: usize| self.entries[index].is_written_when_held();
         let is_weaker = held.is_some_and(|(_, held)| !is_kept(index) && is_kept(held));
         let is_forced = sample.is_forced || is_early;
         let may_wait = !is_forced && self.controls.phase == Phase::Running;
@@ -207,7 +214,7 @@ impl RouteCore {
         }
         let entry = &self.entries[index];
         // A held message must not use up its source's window for a whole interval.
-        if !entry.guarantee.is_kept() {
+        if !entry.is_written_when_held() {
             if entry.source.is_some() {
                 self.acknowledge(index, AckAction::Acknowledge, Outcome::Accepted, now);
             }

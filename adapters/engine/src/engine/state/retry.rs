@@ -61,7 +61,7 @@ impl RouteCore {
             if is_request && class == OutcomeClass::NoSubscriber {
                 let rates = &mut self.activity.rates;
                 rates.record_failure(Step::Destination, reason.clone(), now);
-                self.activity.record_failure(&self.name, &reason, now);
+                self.activity.record_failure(&reason, now);
             }
             let outcome = match outcome {
                 Outcome::Uncertain if self.settings.pass_through => outcome,
@@ -69,7 +69,7 @@ impl RouteCore {
                 Outcome::Uncertain => Outcome::Unavailable,
                 outcome => outcome,
             };
-            return self.finish(index, outcome, now);
+            return self.finish_with_reason(index, outcome, Some(&reason), now);
         }
         match class {
             OutcomeClass::NoSubscriber => self.handle_no_subscriber(index, outcome, reason, now),
@@ -109,7 +109,9 @@ impl RouteCore {
         let kind = entry.envelope.source_kind;
         let is_spooled =
             entry.row != Row::None && !entry.has_incidental_row && kind != SourceKind::Live;
-        let must_deliver = (is_spooled || entry.retried) && entry.guarantee.resends();
+        let must_deliver = (is_spooled || entry.retried)
+            && entry.guarantee.resends()
+            && !entry.envelope.is_kept_while_room();
         match self.settings.unroutable(&entry.envelope) {
             Unroutable::Retry => self.retry(index, Some((WaitCause::NoSubscriber, reason)), now),
             Unroutable::Filter if must_deliver => {

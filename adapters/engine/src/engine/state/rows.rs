@@ -142,6 +142,9 @@ impl RouteCore {
         if entry.state != State::Spilling {
             self.spool.add_copy(entry.seq);
         }
+        if entry.row == Row::None {
+            self.adopted_rows.add(entry);
+        }
         entry.row = Row::Pending;
         self.calls.unwritten.insert((entry.seq, index));
     }

@@ -21,6 +21,16 @@ pub(crate) struct Sender(u64);
 impl Sender {
     #[inline]
     pub(super) fn of(envelope: &Envelope) -> Self {
+        let sender = Self::named_by(envelope);
+        if envelope.is_kept_while_room() {
+            sender.at_most_once()
+        } else {
+            sender
+        }
+    }
+
+    #[inline]
+    fn named_by(envelope: &Envelope) -> Self {
         if let Some(site) = envelope.peer_name() {
             return Self::new(site, SITE);
         }

@@ -2,14 +2,20 @@
 
 use std::collections::VecDeque;
 use std::ops::Index;
+use std::time::Duration;
 
 use slab::Slab;
+use tokio::time::Instant;
 
 use super::saturation::WindowUse;
 use super::{Entry, PendingMessage, SourceId, SourceOptions};
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::WhenSlow;
 use crate::message::outcome::Outcome;
+
+/// How long a route may take no message of a source that [slows down](crate::Patience::WhileMoving).
+/// The MQTT listener drops QoS 0 after a second, and a path after 0.7 s.
+pub(super) const STARVED_AFTER: Duration = Duration::from_millis(500);
 
 /// The sources of a route. Other modules can read a [`Source`], but not change it.
 #[derive(Debug, Default)]
@@ -19,7 +25,7 @@ pub(crate) struct Sources {
     blocked: VecDeque<SourceId>,
     /// Every source with `is_notified`. May also hold sources that have since polled or left.
     notified: Vec<SourceId>,
-    /// The one-way messages in all backlogs that are not at-most-once.
+    /// The one-way messages in all backlogs whose senders rely on the route.
     reliable: usize,
 }
 
@@ -38,9 +44,16 @@ pub(crate) struct Source {
     is_notified: bool,
     /// Whether the source would drop messages of its backlog, which a stopped route must keep.
     must_spool: bool,
+    /// When the backlog began or last moved. Once the source is starved, this stays until the
+    /// backlog is empty, so that all of it goes to the spool.
+    moved_at: Option<Instant>,
 }
 
 impl Source {
+    fn is_starved(&self, now: Instant) -> bool {
+        self.moved_at.is_some_and(|at| at + STARVED_AFTER <= now)
+    }
+
     /// Returns whether the route may admit this source's messages while others have to wait.
     const fn has_priority(&self) -> bool {
         matches!(self.options.when_slow, WhenSlow::Spool) || self.options.replay || self.must_spool
@@ -97,13 +110,18 @@ impl Sources {
         !self.blocked.is_empty()
     }
 
-    /// Returns whether a backlog has a one-way message that is not at-most-once.
+    /// Returns whether a backlog has a one-way message whose sender relies on the route.
     pub(super) const fn has_reliable_pending(&self) -> bool {
         self.reliable > 0
     }
 
     /// Moves `batch` to the end of a source's backlog.
-    pub(super) fn append(&mut self, id: SourceId, batch: &mut VecDeque<PendingMessage>) {
+    pub(super) fn append(
+        &mut self,
+        id: SourceId,
+        batch: &mut VecDeque<PendingMessage>,
+        now: Instant,
+    ) {
         if batch.is_empty() {
             return;
         }
@@ -112,6 +130,7 @@ impl Sources {
         source.backlog_bytes += batch.iter().map(|message| message.size).sum::<usize>();
         if source.backlog.is_empty() {
             std::mem::swap(&mut source.backlog, batch);
+            source.moved_at = Some(now);
             self.blocked.push_back(id);
         } else {
             source.backlog.append(batch);
@@ -137,6 +156,12 @@ impl Sources {
         Some((source.backlog.front()?, options))
     }
 
+    /// Returns whether the source of the next message has waited for [`STARVED_AFTER`].
+    pub(super) fn is_next_starved(&self, now: Instant) -> bool {
+        let next = self.blocked.front();
+        next.is_some_and(|id| self.slab[*id].is_starved(now))
+    }
+
     /// Moves the source of the next message to the back.
     pub(super) fn skip_turn(&mut self) {
         self.blocked.rotate_left(1);
@@ -144,11 +169,14 @@ impl Sources {
 
     /// Takes the message that `peek` returns. Its source moves to the back, unless it has priority.
     #[inline]
-    pub(super) fn pop(&mut self) -> Option<(SourceId, PendingMessage)> {
+    pub(super) fn pop(&mut self, now: Instant) -> Option<(SourceId, PendingMessage)> {
         let id = *self.blocked.front()?;
         let source = &mut self.slab[id];
         let message = source.backlog.pop_front()?;
         source.backlog_bytes -= message.size;
+        if source.moved_at != Some(now) && !source.is_starved(now) {
+            source.moved_at = Some(now);
+        }
         if is_reliable(&message) {
             self.reliable -= 1;
         }
@@ -282,7 +310,8 @@ impl Sources {
 }
 
 fn is_reliable(message: &PendingMessage) -> bool {
-    !message.envelope.is_best_effort() && !message.is_request
+    let envelope = &message.envelope;
+    !envelope.is_best_effort() && !envelope.is_kept_while_room() && !message.is_request
 }
 
 fn count_reliable(messages: &VecDeque<PendingMessage>) -> usize {

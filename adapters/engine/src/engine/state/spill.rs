@@ -82,10 +82,17 @@ impl RouteCore {
             is_connected: self.is_connected(),
             blocks_source: self.settings.blocks(&entry.envelope),
             is_lost_at_exit: is_draining && !entry.redelivers(),
+            is_only_copy: self.settings.spools_only_copies
+                && entry.envelope.is_fire_and_forget(entry.source.is_some()),
             blocks_others: self.keys.blocks_others(entry) || unanswered.contains(&entry.key),
         };
         let needs_row = |entry: &Entry| {
-            entry.may_get_row() && self.spool_policy.needs_row(describe(entry), now)
+            // `report` replaces most of the messages that it holds, which is not worth a write.
+            let stays_in_memory = entry.envelope.is_kept_while_room()
+                && (entry.state == State::Held || !self.adopted_rows.has_room());
+            entry.may_get_row()
+                && !stays_in_memory
+                && self.spool_policy.needs_row(describe(entry), now)
         };
         self.request_rows_in_order(&self.entries.select(needs_row));
     }

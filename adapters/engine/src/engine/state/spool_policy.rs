@@ -30,7 +30,7 @@ pub(super) enum SpoolReason {
 ///
 /// | Reason | The message is written if |
 /// | --- | --- |
-/// | [`Late`](SpoolReason::Late) | it is not delivered promptly, and its source must not wait |
+/// | [`Late`](SpoolReason::Late) | it is not delivered promptly, and its source must not wait or has no copy |
 /// | [`BlocksOthers`](SpoolReason::BlocksOthers) | its ordering key holds up other keys |
 ///
 /// A route is *behind* once a message has waited for [`SPOOL_AFTER`], or sooner if a source's
@@ -90,6 +90,9 @@ pub(super) struct UnspooledMessage {
     pub(super) blocks_source: bool,
     /// Whether the route is about to close, and the source will not send the message again.
     pub(super) is_lost_at_exit: bool,
+    /// Whether the route [writes it when late](crate::engine::RouteSettings::spools_only_copies)
+    /// because no source has a copy.
+    pub(super) is_only_copy: bool,
     pub(super) blocks_others: bool,
 }
 
@@ -171,8 +174,9 @@ impl SpoolPolicy {
     /// Applies the rule to a message in memory, and returns whether it is written.
     pub(super) fn needs_row(&self, message: UnspooledMessage, now: Instant) -> bool {
         let source_asks = message.when_slow == WhenSlow::Spool && message.blocks_source;
+        let is_at_risk = message.is_lost_at_exit || message.is_only_copy;
         let spools_late = self.plans_to_spool(message.when_slow)
-            || (self.can_spool && (source_asks || message.is_lost_at_exit));
+            || (self.can_spool && (source_asks || is_at_risk));
         // A source with a full window sends nothing, so no arrival would write these messages.
         let is_late = !message.is_connected || self.is_behind(now) || message.age >= SPOOL_AFTER;
         (spools_late && is_late) || (self.can_spool && message.blocks_others)
@@ -297,6 +301,7 @@ mod tests {
                 is_connected: random.random_bool(0.7),
                 blocks_source: random.random_bool(0.5),
                 is_lost_at_exit: random.random_bool(0.2),
+                is_only_copy: random.random_bool(0.2),
                 blocks_others: random.random_bool(0.2),
             };
             let is_written =
@@ -307,7 +312,7 @@ mod tests {
             assert!(by_default || !to_unblock, "{message:?}");
             if message.is_connected && message.age < SPOOL_AFTER {
                 assert_eq!(by_default, message.blocks_others, "{message:?}");
-            } else if message.is_lost_at_exit {
+            } else if message.is_lost_at_exit || message.is_only_copy {
                 assert!(to_unblock, "{message:?}");
             } else if message.when_slow == WhenSlow::AsPlanned {
                 assert!(by_default, "{message:?}");

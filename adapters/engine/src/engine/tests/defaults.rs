@@ -26,7 +26,7 @@ impl Route {
     }
 
     /// Stops or continues delivery, with a pause or with an outage.
-    fn set_stopped(&self, is_stopped: bool, by_pause: bool) {
+    pub(super) fn set_stopped(&self, is_stopped: bool, by_pause: bool) {
         if by_pause {
             self.engine.set_paused(is_stopped);
         } else if is_stopped {

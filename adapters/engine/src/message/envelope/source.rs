@@ -31,6 +31,19 @@ impl SourceMode {
     }
 }
 
+/// How long a source without acknowledgements can wait for a full route before it loses messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Patience {
+    /// It cannot wait, like a NATS subscription.
+    None,
+    /// It can pause for a burst, like the connection to an MQTT broker.
+    Brief,
+    /// Its senders slow down while the route takes some of their messages, like MQTT clients.
+    WhileMoving,
+    /// Its senders wait for as long as it takes, like those of a ZeroMQ PULL socket.
+    Unlimited,
+}
+
 /// The kind of source that a message came from. It matters if nothing reads the message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SourceKind {

@@ -311,9 +311,8 @@ impl SessionIngress {
         let mut request_routes = RequestRoutes::default();
         self.for_each_route(publish, serial, now, |input, message| {
             let route = input.route();
-            let bytes = publish.payload.len();
             if publish.retain && route.retain == RetainPolicy::NeverForward {
-                input.discard(bytes, &Outcome::Filtered);
+                input.discard(publish, &Outcome::Filtered);
                 result.accepted += 1;
                 return Some(PublishVerdict::Accepted);
             }
@@ -328,7 +327,7 @@ impl SessionIngress {
                         RejectionCause::NotAuthorized => DropCause::NotAuthorized,
                         _ => DropCause::BadName,
                     };
-                    input.discard(bytes, &Outcome::Dropped(cause));
+                    input.discard(publish, &Outcome::Dropped(cause));
                     result.rejected += 1;
                     result.rejection.get_or_insert(rejection);
                     Some(PublishVerdict::Refused(rejection))

@@ -162,12 +162,12 @@ impl SubjectSource {
         }
     }
 
-    /// Returns until when reading pauses, so that a route that spills can write a burst.
+    /// Returns until when reading pauses, so that a burst can be written to a spool.
     fn spool_wait(&mut self, now: Instant) -> Option<Instant> {
         if self.source.backlog() == 0 {
             self.filled_at = None;
         }
-        if !self.is_backlog_full() || !self.source.settings().spool.spills {
+        if !self.is_backlog_full() || !self.source.settings().spools_bursts() {
             return None;
         }
         let until = *self.filled_at.get_or_insert(now) + MAX_SPOOL_WAIT;
@@ -273,18 +273,16 @@ impl SubjectSource {
         let is_one_way = self.route.is_request && message.reply.is_none();
         // A wide filter also matches the replies of other responders.
         if is_one_way && is_inbox(message.subject, &self.route.replies.prefixes) {
-            return self
-                .source
-                .discard(message.payload.len(), &Outcome::Filtered);
+            return self.discard(message, &Outcome::Filtered);
         }
         if self.route.is_request && !is_one_way && reply_subject.is_none() {
             metrics.no_reply_subject.inc();
             let outcome = Outcome::Dropped(DropCause::BadName);
-            return self.source.discard(message.payload.len(), &outcome);
+            return self.discard(message, &outcome);
         }
         if self.is_full {
             let outcome = Outcome::Dropped(DropCause::QueueFull);
-            self.source.discard(message.payload.len(), &outcome);
+            self.discard(message, &outcome);
             metrics.slow_consumer.inc();
             if self.replies.len() < self.max_messages {
                 self.replies
@@ -307,6 +305,11 @@ impl SubjectSource {
         });
         self.reply_subjects.extend(tag.zip(reply_subject));
         converted.offer(&mut self.source, tag);
+    }
+
+    fn discard(&self, message: MessageRef<'_>, outcome: &Outcome) {
+        self.source
+            .discard(message.subject, message.payload.len(), outcome);
     }
 
     /// Applies the backlog's bounds. Call it after the route has had a chance to admit messages.

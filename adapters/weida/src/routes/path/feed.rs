@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_engine::adapter::RouteSpec;
-use weida_engine::engine::{Overflow, Progress, WhenSlow};
+use weida_engine::engine::{DeadLetterTarget, Overflow, Progress, WhenSlow};
 use weida_engine::{
-    Ack, AckTag, DropCause, Envelope, Outcome, PriorGuarantee, Resent, ResyncRequests, SourceKind,
-    SourceMode, Topic,
+    Ack, AckTag, DropCause, Envelope, Keeps, Outcome, Patience, PriorGuarantee, Resent,
+    ResyncRequests, SourceKind, SourceMode, Topic,
 };
 
 use super::Reader;
@@ -42,6 +42,9 @@ pub(super) struct Feed {
     /// The reader's progress at the last tick.
     pub(super) progress: Progress,
     when_slow: WhenSlow,
+    /// Set if the reader keeps, [while it has room](Keeps::WhileRoom), the messages that the writer
+    /// does not. It is the patience of the writer's source.
+    pub(super) keeps_while_room: Option<Patience>,
     /// Whether the reader's filters may match a topic of the writer.
     may_match: bool,
     /// Whether they have matched one.
@@ -62,6 +65,7 @@ impl Feed {
             backlog: Backlog::HasRoom,
             progress: Progress::Moving,
             when_slow: WhenSlow::AsPlanned,
+            keeps_while_room: None,
             may_match: true,
             has_matched: false,
             is_removed: false,
@@ -78,6 +82,12 @@ impl Feed {
         self.copier = Copier::new(reader.route.spec());
         self.may_match = reader.route.spec().route.may_read(&writer.route);
         self.is_removed = false;
+        let keeps = reader.route.settings().plan.keeps();
+        self.keeps_while_room = if matches!(keeps, Some(Keeps::WhileRoom(_))) {
+            writer.patience_at_readers
+        } else {
+            None
+        };
         self.set_when_slow(self.as_direct_route(writer));
     }
 
@@ -124,6 +134,12 @@ impl Feed {
         self.reader.route.settings().plan.keeps_all()
     }
 
+    /// Returns whether the reader would dead-letter a message that the writer does not keep.
+    pub(super) fn keeps_dead_letters(&self) -> bool {
+        let target = self.reader.route.settings().dead_letter;
+        self.is_active() && self.keeps_while_room.is_some() && target != DeadLetterTarget::Discard
+    }
+
     /// Returns whether the reader leaves the writer's messages at their source during an outage.
     pub(super) fn waits_in_outage(&self) -> bool {
         self.when_slow == WhenSlow::Wait && self.reader.route.settings().overflow == Overflow::Block
@@ -131,7 +147,11 @@ impl Feed {
 
     /// Returns what a direct route from the writer's source would do with a late message.
     fn as_direct_route(&self, writer: &RouteSpec) -> WhenSlow {
+        let cannot_wait = self
+            .keeps_while_room
+            .is_some_and(|patience| patience != Patience::Unlimited);
         if writer.source.origin.flow.needs_prompt_acks()
+            || cannot_wait
             || self.reader.route.settings().spool.spills
         {
             WhenSlow::AsPlanned
@@ -210,18 +230,20 @@ impl Feed {
         self.has_matched = true;
         if self.backlog != Backlog::HasRoom {
             let dropped = Outcome::Dropped(DropCause::QueueFull);
-            return self.target.source.discard(message.payload.len(), &dropped);
+            let topic = message.topic.as_str().as_bytes();
+            let source = &self.target.source;
+            return source.discard(topic, message.payload.len(), &dropped);
         }
         let mut copy = self.copier.copy(message, topic);
         // Another writer may have given the reader a plan that promises more than this source does.
         let is_weaker = !self.is_lossy() && self.reader.route.settings().plan.best().is_kept();
         copy.source_mode = message.mode_of_unkept_copy(is_weaker);
         copy.source_kind = kind;
-        if self.keeps_all() {
+        if self.keeps_all() || self.keeps_while_room.is_some() {
             // The reader is the first route that keeps this message.
-            let mode = std::mem::replace(&mut copy.source_mode, SourceMode::Adopted);
+            let keeps = self.keeps_while_room.map_or(Keeps::All, Keeps::WhileRoom);
+            copy.adopt(keeps, false);
             copy.prior_guarantee = self.reader.route.settings().guarantee_for_readers(&copy);
-            copy.source_mode = mode;
         }
         self.target.next_source().push(None, copy);
     }

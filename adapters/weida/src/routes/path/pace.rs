@@ -6,9 +6,10 @@
 //! | is stalled or down | waits, or is spooled if another reader could go on | is dropped for it |
 //! | may lose messages | is handed over at once | is dropped for it |
 //!
-//! A reader's own plan may spool a message earlier. A message is not dropped while waiting would cost
-//! no other reader anything.
+//! A reader's own plan may spool a message earlier, also one that the writer does not keep. A message
+//! is not dropped while waiting would cost no other reader anything.
 
+use weida_engine::Patience;
 use weida_engine::adapter::{Flow, RouteSpec};
 use weida_engine::engine::Progress;
 
@@ -64,6 +65,9 @@ impl Pace<'_> {
             let is_alone = !self.holds_up_others(feeds, index);
             match feed.backlog {
                 _ if feed.keeps_all() && !feed.is_lossy() => true,
+                _ if feed.keeps_while_room == Some(Patience::Unlimited) => true,
+                // The reader is writing a burst to its spool.
+                Backlog::Full(_) if feed.keeps_while_room.is_some() => true,
                 // The messages behind this one must reach the reader's spool.
                 Backlog::Stuck => is_alone && !source.origin.flow.needs_prompt_acks(),
                 Backlog::HasRoom | Backlog::Full(_) if can_be_slowed => {

@@ -208,6 +208,8 @@ impl PathSink {
     fn update_feeds(&mut self) {
         let readers = self.readers.borrow_and_update().clone();
         self.feeds.update(&readers, self.route.spec());
+        let has_keeping_reader = self.feeds.iter().any(Feed::keeps_dead_letters);
+        self.sink.set_has_keeping_reader(has_keeping_reader);
         self.adjust_pace();
         self.sink.retry_now();
     }

@@ -193,7 +193,9 @@ impl QueueSource {
             }
             // Only the queue has the whole message, so its own dead letters are the better place.
             Some(error) if acker.can_reject() => {
-                self.source.discard(0, &Outcome::Dropped(error.cause()));
+                let topic = envelope.topic.as_str().as_bytes();
+                self.source
+                    .discard(topic, 0, &Outcome::Dropped(error.cause()));
                 drop(acker.reject());
             }
             Some(error) => {

@@ -155,13 +155,26 @@ async fn flush_backlogs(sources: &mut [SourceHandle]) {
             if source.poll_acks(cx, &mut Vec::new()).is_ready() {
                 progress = Poll::Ready(());
             }
-            if is_shared && source.backlog() > MAX_WAITING {
-                source.shed(MAX_WAITING);
+            let limit = max_waiting(source);
+            if is_shared && source.backlog() > limit {
+                source.shed(limit);
             }
         }
         progress
     })
     .await;
+}
+
+/// Returns how many copies may wait for a route that shares its subscriber.
+fn max_waiting(source: &SourceHandle) -> usize {
+    let settings = source.settings();
+    if !settings.spools_bursts() {
+        return MAX_WAITING;
+    }
+    // A burst arrives faster than it can be written.
+    let mean_bytes = source.backlog_bytes() / source.backlog().max(1);
+    let fitting = settings.window_bytes / mean_bytes.max(1);
+    fitting.min(settings.buffer_messages).max(MAX_WAITING)
 }
 
 /// Returns the next copy, or `None` after a backoff if the subscription has failed.

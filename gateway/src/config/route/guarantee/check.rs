@@ -11,7 +11,7 @@ use crate::config::route::DeadLetterTo;
 impl RouteDraft {
     /// Reports the keys that require more than the source and destination can provide, or that have
     /// no effect.
-    pub(in crate::config::route) fn check(&self, store_is_durable: bool, out: &mut Diagnostics) {
+    pub(in crate::config::route) fn check(&self, out: &mut Diagnostics) {
         if let Some(reason) = self.delivery_limit()
             && self.is_reliable()
         {
@@ -29,9 +29,9 @@ impl RouteDraft {
             report!(out, error "E031" at self.section.key("split"),
                 "a request cannot be split, because it has only one reply"; help: "remove `split`");
         }
-        self.check_report(store_is_durable, out);
+        self.check_report(out);
         self.check_dead_letters(out);
-        if !store_is_durable {
+        if !self.store_is_durable {
             self.check_memory_store(out);
         }
         self.check_unused_keys(out);
@@ -118,11 +118,11 @@ impl RouteDraft {
             _ if !drops && self.lacks_backpressure() && !self.sink.handover.is_instant() => (
                 "this source cannot wait while the route is full".to_owned(),
                 if self.spool_obstacle().is_some() {
-                    "remove `overflow` to drop new messages, or set it to \"drop-oldest\""
+                    "remove `overflow`, or set it to \"drop-oldest\""
                 } else if self.is_reliable() {
-                    "remove `overflow` to drop new messages, or set it to \"spill\""
+                    "remove `overflow`, or set it to \"spill\""
                 } else {
-                    "remove `overflow` to drop new messages, or set it to \"spill\" or \"drop-oldest\""
+                    "remove `overflow`, or set it to \"spill\" or \"drop-oldest\""
                 },
             ),
             _ => return,
@@ -162,7 +162,7 @@ impl RouteDraft {
         out.error("E057", self.section.value("dead_letter.to"), message, help);
     }
 
-    fn check_report(&self, store_is_durable: bool, out: &mut Diagnostics) {
+    fn check_report(&self, out: &mut Diagnostics) {
         let Some(report) = &self.options.report else {
             return;
         };
@@ -177,7 +177,7 @@ impl RouteDraft {
                 "`report` needs `on_change` or `min_interval`",
                 "write `report.on_change = 'payload'`, or `report.min_interval = \"10s\"`",
             ),
-            (_, Some(_)) if waits_for_acks && !store_is_durable => (
+            (_, Some(_)) if waits_for_acks && !self.store_is_durable => (
                 "`report.min_interval` keeps the newest message on disk, and `store.engine` is `memory`",
                 "remove `engine` from `[store]`, or set `delivery = \"at-most-once\"`",
             ),

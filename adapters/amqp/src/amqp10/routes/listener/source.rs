@@ -194,7 +194,10 @@ impl IncomingLinks {
         if !permissions.may_send(&config.from.address, &config.route, envelope) {
             // A dead letter could be replayed, which would bypass the ACL.
             let outcome = Outcome::Dropped(DropCause::NotAuthorized);
-            entry.source.discard(envelope.payload.len(), &outcome);
+            let topic = envelope.topic.as_str().as_bytes();
+            entry
+                .source
+                .discard(topic, envelope.payload.len(), &outcome);
             metrics.count_rejection(RefusedOp::Publish, RefusedCause::NotAuthorized);
             if !std::mem::replace(&mut self.was_denied, true) {
                 self.sender.record_denial(envelope.topic.as_str());

@@ -290,8 +290,9 @@ impl BrokerRouteSource {
     }
 
     fn discard(&self, arrival: &Arrival<'_>, outcome: &Outcome) {
-        let bytes = arrival.incoming.publish.payload.len();
-        self.handle.discard(bytes, outcome);
+        let publish = arrival.incoming.publish;
+        let topic = publish.topic.as_bytes();
+        self.handle.discard(topic, publish.payload.len(), outcome);
     }
 
     /// Passes a message to the route: for delivery if it is valid, and otherwise as a dead letter.

@@ -3,7 +3,7 @@
 //! Inputs are independent, so a full route delays only its own messages. QoS 1 and 2 messages stay
 //! unacknowledged, so the client's Receive Maximum provides the backpressure. QoS 0 has no such
 //! limit: messages wait for up to `QOS0_WAIT`, and after that all but one are dropped until the
-//! route has capacity.
+//! route has capacity. A route that keeps QoS 0 spools them before that.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -114,8 +114,9 @@ impl RouteInput {
     }
 
     /// Counts a message that does not enter the route.
-    pub(super) fn discard(&self, payload_bytes: usize, outcome: &Outcome) {
-        self.handle.discard(payload_bytes, outcome);
+    pub(super) fn discard(&self, publish: &Publish, outcome: &Outcome) {
+        let topic = publish.topic.as_bytes();
+        self.handle.discard(topic, publish.payload.len(), outcome);
     }
 
     /// Adds a message to the backlog. Returns the result for the publisher if it is known without

@@ -15,7 +15,7 @@ use weida_engine::engine::{
 };
 use weida_engine::{
     AckAction, ConnectionState, Delivery, DeliveryPlan, DropCause, Envelope, Keeps, Outcome,
-    Refusal, Route, SinkHandle, SourceHandle, SourceMode, Template, Topic, WEIDA,
+    Patience, Refusal, Route, SinkHandle, SourceHandle, SourceMode, Template, Topic, WEIDA,
 };
 
 use super::SEEDS_PER_KIND;
@@ -207,13 +207,16 @@ fn route(name: &str, kind: PlanKind, source_type: SourceType, buffer_messages: u
 
 /// Returns the plan of the writer that splits a direct route with this `kind`.
 const fn writer_kind(kind: PlanKind) -> PlanKind {
+    let (plan, spool) = match kind.plan.keeps() {
+        // Only the readers keep a message by default.
+        Some(Keeps::WhileRoom(Patience::None)) => (DeliveryPlan::AtMostOnce, SpoolPlan::TO_UNBLOCK),
+        Some(Keeps::WhileRoom(_)) => (DeliveryPlan::AtLeastOnce(Keeps::Acknowledged), kind.spool),
+        Some(keeps) => (DeliveryPlan::AtLeastOnce(keeps), kind.spool),
+        None => (DeliveryPlan::AtMostOnce, kind.spool),
+    };
     PlanKind {
-        plan: match kind.plan {
-            DeliveryPlan::AtLeastOnce(keeps) | DeliveryPlan::UntilSent(keeps) => {
-                DeliveryPlan::AtLeastOnce(keeps)
-            }
-            DeliveryPlan::AtMostOnce => DeliveryPlan::AtMostOnce,
-        },
+        plan,
+        spool,
         on_unroutable: Unroutable::Drop,
         ..kind
     }
@@ -303,7 +306,8 @@ impl World {
                     .chain(others)
                     .collect()
             }
-            DeliveryPlan::AtMostOnce => vec![Live],
+            DeliveryPlan::AtMostOnce
+            | DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(Patience::None)) => vec![Live],
             _ if kind.spool.while_stopped => vec![Mqtt],
             plan if plan.keeps_all() && random.random_bool(0.5) => vec![Live],
             DeliveryPlan::AtLeastOnce(_) | DeliveryPlan::UntilSent(_) => vec![Queue],
@@ -338,6 +342,9 @@ impl World {
             let name = format!("writer-{index}");
             let mut spec = route(&name, writer_kind(kind), *source_type, buffer);
             spec.settings.unroutable_basis = UnroutableBasis::Readers;
+            if let Some(Keeps::WhileRoom(patience)) = kind.plan.keeps() {
+                spec.patience_at_readers = Some(patience);
+            }
             writers.push(deploy(spec));
         }
         let gateway = Gateway::start(&writers, &readers);

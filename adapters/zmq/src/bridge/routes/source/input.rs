@@ -100,7 +100,12 @@ impl RouteInput {
     /// Counts a message that is not passed to the route.
     pub(crate) fn discard(&self, frames: &[Bytes], outcome: &Outcome) {
         let payload_bytes = frames.last().map_or(0, Bytes::len);
-        self.source.discard(payload_bytes, outcome);
+        // A single frame is payload, which is never logged.
+        let topic = match frames {
+            [first, _, ..] if self.config.frames.begins_with_topic() => &first[..],
+            _ => &[],
+        };
+        self.source.discard(topic, payload_bytes, outcome);
     }
 
     /// Passes the backlog to the route. Returns `Ready` once the route has accepted all of it.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use weida_engine::{DropCause, Outcome};
+use weida_engine::{DropCause, Outcome, SourceHandle};
 
 use super::input::RouteInput;
 use crate::bridge::socket_context::SocketContext;
@@ -23,6 +23,18 @@ const UNSUBSCRIBE_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of messages buffered for a full route. Later ones are dropped for that route
 /// only, because the socket keeps reading for its other routes.
 const MAX_BACKLOG: usize = 1024;
+
+/// Returns whether another message may wait for a route.
+fn has_room(source: &SourceHandle) -> bool {
+    let settings = source.settings();
+    // A burst arrives faster than it can be written.
+    let limit = if settings.spools_bursts() {
+        settings.buffer_messages.max(MAX_BACKLOG)
+    } else {
+        MAX_BACKLOG
+    };
+    source.backlog() < limit && !source.is_window_full()
+}
 
 /// The task of a SUB socket.
 #[derive(Debug)]
@@ -141,10 +153,9 @@ impl SubSource {
                 .iter_mut()
                 .filter(|input| matches_route(input, topic))
             {
-                let source = &input.source;
                 if !is_allowed {
                     input.discard(frames, &Outcome::Dropped(DropCause::NotAuthorized));
-                } else if source.backlog() < MAX_BACKLOG && !source.is_window_full() {
+                } else if has_room(&input.source) {
                     input.push(peer, frames, now);
                 } else {
                     input.discard(frames, &Outcome::Dropped(DropCause::QueueFull));

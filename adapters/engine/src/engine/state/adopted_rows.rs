@@ -1,0 +1,83 @@
+//! Limits the rows of the messages that a route [keeps while it has room](crate::Keeps::WhileRoom).
+
+use super::{ENTRY_OVERHEAD, Entry};
+use crate::engine::store::SpoolContents;
+
+/// The assumed size of a row without its payload, topic and headers.
+const ROW_OVERHEAD: u64 = 128;
+
+/// The part of the spool that messages without an acknowledgement take.
+///
+/// They leave as much room free as they hold, so at least half of the route's room remains for the
+/// messages that it has to acknowledge.
+#[derive(Debug)]
+pub(crate) struct AdoptedRows {
+    /// The estimated size of their rows.
+    bytes: u64,
+    /// The rows below this number are from before the start. Only reading all of them would tell
+    /// the two kinds apart, so they all count.
+    recovered_end: u64,
+    /// What the store can still take from this route.
+    free_bytes: u64,
+    /// The rows that senders which can be slowed have added beyond the deliveries since.
+    lead: usize,
+}
+
+impl AdoptedRows {
+    pub(super) const fn new(recovered: &SpoolContents) -> Self {
+        Self {
+            bytes: recovered.bytes + recovered.messages * ROW_OVERHEAD,
+            recovered_end: recovered.range.end,
+            free_bytes: u64::MAX,
+            lead: 0,
+        }
+    }
+
+    pub(crate) const fn set_free_bytes(&mut self, bytes: u64) {
+        self.free_bytes = bytes;
+    }
+
+    /// Returns whether another such message may get a row.
+    pub(super) const fn has_room(&self) -> bool {
+        self.bytes < self.free_bytes
+    }
+
+    /// Counts the row that an entry gets.
+    pub(super) fn add(&mut self, entry: &Entry) {
+        if entry.envelope.is_kept_while_room() {
+            self.bytes += row_bytes(entry);
+        }
+    }
+
+    /// Undoes [`add`](Self::add), because the row is removed.
+    pub(super) fn remove(&mut self, entry: &Entry) {
+        if entry.envelope.is_kept_while_room() || entry.seq < self.recovered_end {
+            self.bytes = self.bytes.saturating_sub(row_bytes(entry));
+        }
+    }
+
+    /// Corrects the estimate of an empty route, whose rows may have been moved or lost.
+    pub(super) const fn clear(&mut self) {
+        self.bytes = 0;
+        self.lead = 0;
+    }
+
+    /// Returns whether the senders that can be slowed are `limit` rows ahead of the destination.
+    pub(super) const fn is_ahead_by(&self, limit: usize) -> bool {
+        self.lead >= limit
+    }
+
+    /// Records a row of such a sender. The lead stops at `limit`, so that the rows of an outage do
+    /// not slow the sender afterwards.
+    pub(super) fn add_lead(&mut self, limit: usize) {
+        self.lead = limit.min(self.lead + 1);
+    }
+
+    pub(super) const fn record_delivery(&mut self) {
+        self.lead = self.lead.saturating_sub(1);
+    }
+}
+
+const fn row_bytes(entry: &Entry) -> u64 {
+    entry.size.saturating_sub(ENTRY_OVERHEAD) as u64 + ROW_OVERHEAD
+}
