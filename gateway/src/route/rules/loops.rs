@@ -186,7 +186,10 @@ impl LoopGuard {
             has_readers: config.sink.has_readers(),
             records_origin,
             is_two_way: config.is_two_way,
-            is_from_queue: config.source.origin.flow == Flow::Queue,
+            // Pushed messages wait like those of a queue, but nothing stores them for an operator
+            // to move back.
+            is_from_queue: config.source.origin.flow == Flow::Queue
+                && config.source.origin.can_retain_undeliverable,
             bridge: Bridge::new(config, all, gateway_id),
             has_dead_letter_route: all
                 .iter()
