@@ -67,7 +67,9 @@ fn choose(beside: PathBuf, provided: Option<Provided>) -> DefaultDataDir {
             only(folder)
         }
         Provided::Conventional(folder) if !has_state(&folder) => only(beside),
-        Provided::Named(folder) if has_state(&folder) => only(folder),
+        Provided::Named(folder) if has_state(&folder) && may_be_copy(&folder, &beside) => {
+            only(folder)
+        }
         Provided::Conventional(folder) | Provided::Named(folder) => DefaultDataDir {
             folder,
             rival: Some(beside),
@@ -84,6 +86,16 @@ fn may_have_state(folder: &Path) -> bool {
     let id = folder.join(STATE_FILES[0]).try_exists();
     let is_private = id.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
     has_state(folder) || (is_private && folder.is_dir())
+}
+
+/// Returns whether `folder` may have been copied from `original`, as for a move to the service.
+fn may_be_copy(folder: &Path, original: &Path) -> bool {
+    let id = |folder: &Path| std::fs::read_to_string(folder.join(STATE_FILES[0]));
+    match id(original) {
+        Ok(original) => id(folder).is_ok_and(|own| own.trim() == original.trim()),
+        // The original of a gateway that root ran by hand is private, so the service cannot use it.
+        Err(error) => error.kind() == ErrorKind::PermissionDenied,
+    }
 }
 
 /// Returns whether a link or a mount shows one folder at both paths.

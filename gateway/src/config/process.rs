@@ -33,7 +33,8 @@ pub struct GatewayTable {
     /// The folder for the store, the key and the admin socket. The default is `$STATE_DIRECTORY`
     /// if that is set, `/var/lib/weida-gateway` for a file in `/etc/weida-gateway`, and otherwise
     /// `data` beside the configuration file. A gateway that has run in that `data` never starts over
-    /// in another folder. If two folders could be meant, it refuses to start.
+    /// in another folder. If two folders could be meant, it refuses to start. A systemd service keeps
+    /// its state directory if that has the same `gateway.id` as `data`, or if it may not read `data`.
     #[serde(rename = "data_dir")]
     written_data_dir: Option<FilePath>,
     /// The resolved data directory: the configured `data_dir`, or its default.

@@ -127,6 +127,7 @@ fn data_folder_defaults_to_the_state_directory_or_is_beside_the_file() {
 #[test]
 fn gateway_never_starts_over_beside_its_own_state() {
     const ID: &str = "gateway.id";
+    const OTHER_ID: &str = "gateway.id=other";
     // The files in `data` and in `volume`, and the choices in the image and under systemd.
     for (beside, provided, expected) in [
         ("store/unrelated", "lock", [Some("volume"), Some("volume")]),
@@ -134,12 +135,16 @@ fn gateway_never_starts_over_beside_its_own_state() {
         (ID, "lock", [Some("data"), None]),
         ("store/index-a", "lock", [Some("data"), None]),
         (ID, ID, [None, Some("volume")]),
+        (ID, OTHER_ID, [None, None]),
+        ("store/index-a", ID, [None, None]),
     ] {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name);
-        for file in [path("data").join(beside), path("volume").join(provided)] {
+        for (parent, file) in [("data", beside), ("volume", provided)] {
+            let (name, content) = file.split_once('=').unwrap_or((file, ""));
+            let file = path(parent).join(name);
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
-            std::fs::write(file, "").unwrap();
+            std::fs::write(file, content).unwrap();
         }
         for (image, expected) in ["image", ""].into_iter().zip(expected) {
             let mut input = input(path("gateway.toml"));
