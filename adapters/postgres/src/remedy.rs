@@ -6,7 +6,7 @@ use crate::config::SinkConfig;
 pub(crate) const KEEP_DIFFERING_ROWS: &str = "To update the stored row, set `to.key` and replay \
     the dead letter. To store both, add the column that tells them apart to the unique index.";
 pub(crate) const RESTORE_COLUMN: &str = "Restore the column. To continue without the field, or \
-    after changing the route, run `weida-gateway reload`.";
+    after changing the route, run `weida-gateway reload`. A restart also ends the wait.";
 
 /// Returns what an operator can do about a `mismatch` of the table with the quoted name `table`.
 pub(crate) fn for_mismatch(mismatch: &Mismatch, table: &str, config: &SinkConfig) -> String {

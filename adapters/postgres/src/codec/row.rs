@@ -128,7 +128,8 @@ impl Row {
                 Ok(())
             })?;
         }
-        if row.values.is_empty() {
+        // A message whose only field has lost its column waits for it, like any other.
+        if row.values.is_empty() && !row.has_lost_field {
             let columns = table.columns.iter().filter(|column| column.takes_field());
             let names = columns.map(|column| &column.name);
             return Err(RowError::Empty(quote_all(names, ", ")));

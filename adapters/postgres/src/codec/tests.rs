@@ -63,6 +63,9 @@ fn field_is_lost_when_its_column_is_renamed_or_dropped() {
     for (payload, is_lost) in [(r#"{"b":1,"A":1}"#, true), (r#"{"b":1,"c":1}"#, false)] {
         assert_eq!(row_of(&new, payload, &[]).unwrap().has_lost_field, is_lost);
     }
+    assert!(row_of(&new, r#"{"a":1}"#, &[]).unwrap().has_lost_field);
+    let never_filled = row_of(&new, r#"{"c":1}"#, &[]);
+    assert!(matches!(never_filled, Err(RowError::Empty(_))));
 }
 
 #[test]
