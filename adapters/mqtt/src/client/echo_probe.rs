@@ -10,12 +10,15 @@
 //! Waiting -- the live message returns --------> Echoes
 //! Waiting -- only the retained one has come --> Silent
 //! Waiting -- neither has come ----------------> Unknown
+//!
+//! Subscribing, Waiting -- a second connection in a row ends --> Unknown -- reload --> Untested
 //! ```
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use tracing::warn;
 
 use crate::codec::{
     Packet, PacketId, Publish, Subscribe, SubscribeFilters, SubscribeOptions, SubscribeProperties,
@@ -77,7 +80,12 @@ impl EchoProbe {
         self.has_retained = false;
         match self.state {
             ProbeState::Echoes if session_present => return,
-            ProbeState::Subscribing { .. } | ProbeState::Waiting { .. } => self.interruptions += 1,
+            ProbeState::Subscribing { .. } | ProbeState::Waiting { .. } => {
+                self.interruptions += 1;
+                if self.interruptions == MAX_INTERRUPTIONS {
+                    warn_of_unknown_result("the connection keeps closing during the test");
+                }
+            }
             ProbeState::Untested
             | ProbeState::Echoes
             | ProbeState::Silent
@@ -88,6 +96,14 @@ impl EchoProbe {
         } else {
             ProbeState::Unknown
         };
+    }
+
+    /// Allows another test after one without a result. The broker's ACL may have changed.
+    pub(super) fn reload(&mut self) {
+        self.interruptions = 0;
+        if self.state == ProbeState::Unknown {
+            self.state = ProbeState::Untested;
+        }
     }
 
     /// Starts the test, and returns the packets to send.
@@ -143,6 +159,7 @@ impl EchoProbe {
             self.state = if self.has_retained {
                 ProbeState::Silent
             } else {
+                warn_of_unknown_result("no test message has returned");
                 ProbeState::Unknown
             };
         }
@@ -160,5 +177,35 @@ impl EchoProbe {
             payload: Bytes::from_static(payload),
             ..Publish::default()
         }))
+    }
+}
+
+fn warn_of_unknown_result(reason: &str) {
+    warn!(
+        reason,
+        "cannot test whether the broker sends our own messages back; allow the topics \
+         weida-probe/#, or set mqtt.bridge = false if messages arrive twice"
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn test_that_keeps_closing_the_connection_runs_again_only_after_a_reload() {
+        let mut probe = EchoProbe::new(1);
+        for _ in 0..2 {
+            for expected in [ProbeState::Untested, ProbeState::Unknown] {
+                let packets = probe.start(PacketId::new(1).unwrap(), Instant::now());
+                assert!(packets.is_some());
+                probe.connect(true);
+                assert_eq!(probe.state(), expected);
+            }
+            probe.connect(true);
+            assert_eq!(probe.state(), ProbeState::Unknown);
+            probe.reload();
+            assert_eq!(probe.state(), ProbeState::Untested);
+        }
     }
 }

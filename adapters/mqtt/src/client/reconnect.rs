@@ -661,6 +661,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
                 self.pool.reconfigure(broker.urls.clone(), broker.reconnect);
             }
             self.session.broker = broker;
+            self.session.echo_probe.reload();
             self.session.subscriptions = Arc::new(update.subscriptions);
             self.session.endpoints.reload(update.endpoints);
         }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
-use tracing::warn;
 
 use super::{BrokerDriver, CloseReason};
 use crate::client::echo_probe::ProbeState;
@@ -114,12 +113,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     fn finish_echo_test(&mut self) -> Result<(), CloseReason> {
         let probe = &mut self.session.echo_probe;
         let unsubscribe = probe.finish(self.subscriber.next_packet_id());
-        if probe.state() == ProbeState::Unknown {
-            warn!(
-                "cannot test whether the broker sends our own messages back; allow the topics \
-                 weida-probe/#, or set mqtt.bridge = false if messages arrive twice"
-            );
-        }
         self.release_held();
         self.send_test_packets(unsubscribe)
     }

@@ -34,6 +34,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         self.now = Instant::now();
         let session = &mut *self.session;
         session.handover = update.handover;
+        session.echo_probe.reload();
         session.subscriptions = self.subscriber.reload(update.subscriptions);
         let endpoints = &mut session.endpoints;
         endpoints.reload_connected(update.endpoints, &self.granted, self.now);
