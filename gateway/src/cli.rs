@@ -338,7 +338,8 @@ mod tests {
         let remedies = rows.filter_map(|row| row.rsplit(" | ").next());
         let mut count = 0;
         for mention in remedies.flat_map(|remedy| remedy.split('`').skip(1).step_by(2)) {
-            let words = Vec::from_iter(mention.split(' '));
+            let example = mention.replace("NUMBER", "1");
+            let words = Vec::from_iter(example.split(' '));
             if Arguments::command().find_subcommand(words[0]).is_some() && words.len() > 1 {
                 let result = Arguments::try_parse_from([&["weida-gateway"], &*words].concat());
                 assert!(result.is_ok(), "{mention}");

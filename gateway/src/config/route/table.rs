@@ -31,8 +31,7 @@ pub struct RouteOptions {
     /// destination support, and `check` prints it.
     pub delivery: Option<DeliveryClass>,
     /// The policy for a new message when the buffer is full. By default, it waits at a source that can
-    /// keep it, and otherwise goes to the spool. Only live data, such as QoS 0 for an MQTT broker, is
-    /// dropped.
+    /// keep it, and otherwise goes to the spool. Only live data is dropped.
     pub overflow: Option<Overflow>,
     /// Maximum payload size. The default is `limits.max_message_bytes`.
     pub max_message_bytes: Option<Size<1, GIB>>,

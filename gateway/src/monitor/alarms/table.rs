@@ -382,7 +382,7 @@ alarms! {
         "column_lost",
         "A route waits, because its messages have a field whose column was renamed or dropped.",
         "Restore the column. To continue without the field, or after changing the route, run \
-         `weida-gateway reload`.",
+         `weida-gateway reload`. A restart also ends the wait.",
     )
     .lasting(60),
     MessagesDropped = warning(
@@ -413,8 +413,8 @@ alarms! {
     RoutePaused = warning(
         "route_paused",
         "A route has been paused for an hour, counted across restarts.",
-        "Run `weida-gateway routes resume {route}`. Disabling the route instead ends its MQTT \
-         subscription, if it has one, and the broker then keeps nothing for it.",
+        "Run `weida-gateway routes resume {route}`. Disabling the route instead can end its \
+         subscription at a broker, which then keeps nothing for it.",
     ),
     StoreNearlyFull = warning(
         "store_nearly_full",
