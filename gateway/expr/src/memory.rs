@@ -23,21 +23,24 @@ const MAX_BYTES: usize = 100 << 20;
 const MAX_EXTRA_THREADS: usize = 16;
 
 static BUDGET: BlockingBudget = BlockingBudget::new();
+/// Lets one evaluation at a time grow beyond [`BUDGET`].
+static OVERDRAFT: BlockingBudget = BlockingBudget::new();
 static EXTRA_THREADS: Semaphore = Semaphore::const_new(MAX_EXTRA_THREADS);
 
 thread_local! {
     /// The number of [`Evaluation`]s on this thread. The interpreter passes no state to functions.
     static DEPTH: Cell<usize> = const { Cell::new(0) };
-    static SHARE: RefCell<Option<BudgetShare<'static>>> = const { RefCell::new(None) };
+    static SHARES: RefCell<Vec<BudgetShare<'static>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Limits the memory for the values of large messages in the whole process, in bytes. One message
 /// at a time may exceed it. By default there is no limit.
 pub fn set_memory_limit(bytes: u64) {
     BUDGET.set_limit(bytes);
+    OVERDRAFT.set_limit(0);
 }
 
-/// Keeps the thread's share. It must be dropped after the values, and on the same thread.
+/// Keeps the thread's shares. It must be dropped after the values, and on the same thread.
 pub(crate) struct Evaluation(());
 
 impl Evaluation {
@@ -51,7 +54,7 @@ impl Drop for Evaluation {
     fn drop(&mut self) {
         DEPTH.set(DEPTH.get() - 1);
         if DEPTH.get() == 0 {
-            SHARE.set(None);
+            SHARES.with_borrow_mut(Vec::clear);
         }
     }
 }
@@ -69,34 +72,49 @@ pub(crate) fn reserve_for_steps(steps: u64) {
 }
 
 fn held() -> usize {
-    SHARE.with_borrow(|share| share.as_ref().map_or(0, BudgetShare::bytes))
+    SHARES.with_borrow(|shares| shares.iter().map(BudgetShare::bytes).sum())
 }
 
 fn reserve(bytes: usize) {
-    let bytes = bytes.min(MAX_BYTES);
-    // A table of the configuration is decoded outside an evaluation.
-    if bytes <= held() || DEPTH.get() == 0 {
-        return;
-    }
-    // Two threads that kept their shares could wait for each other.
-    SHARE.set(None);
-    SHARE.set(Some(BUDGET.try_take(bytes).unwrap_or_else(|| wait(bytes))));
+    reserve_from(&BUDGET, &OVERDRAFT, bytes);
 }
 
-/// Waits for a share, and lets another thread run the worker's other tasks meanwhile.
-fn wait(bytes: usize) -> BudgetShare<'static> {
+fn reserve_from(budget: &'static BlockingBudget, overdraft: &'static BlockingBudget, bytes: usize) {
+    let held = held();
+    let bytes = bytes.min(MAX_BYTES);
+    // A table of the configuration is decoded outside an evaluation.
+    if bytes <= held || DEPTH.get() == 0 {
+        return;
+    }
+    let share = match budget.try_take(bytes - held) {
+        Some(share) => share,
+        None if held == 0 => take(budget, bytes),
+        // The thread's values still need its shares, so two threads could wait for each other in
+        // `budget`. A thread that has the maximum never waits again.
+        None => take(overdraft, MAX_BYTES),
+    };
+    SHARES.with_borrow_mut(|shares| shares.push(share));
+}
+
+/// Takes a share. While it waits, another thread runs the worker's other tasks.
+fn take(budget: &'static BlockingBudget, bytes: usize) -> BudgetShare<'static> {
+    if let Some(share) = budget.try_take(bytes) {
+        return share;
+    }
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     if matches!(flavor, Ok(RuntimeFlavor::MultiThread))
         && let Ok(_thread) = EXTRA_THREADS.try_acquire()
     {
-        block_in_place(|| BUDGET.take(bytes))
+        block_in_place(|| budget.take(bytes))
     } else {
-        BUDGET.take(bytes)
+        budget.take(bytes)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Barrier;
+
     use tokio::time::Instant;
     use weida_engine::{Envelope, Topic, WEIDA};
 
@@ -121,5 +139,29 @@ mod tests {
             drop(scope);
             assert_eq!(held(), 0);
         }
+    }
+
+    #[test]
+    fn growing_evaluations_keep_their_shares_and_overdraw_in_turn() {
+        static SMALL: BlockingBudget = BlockingBudget::new();
+        static TURN: BlockingBudget = BlockingBudget::new();
+        SMALL.set_limit(10);
+        TURN.set_limit(0);
+        let barrier = Barrier::new(2);
+        let grow = || {
+            let _evaluation = Evaluation::begin();
+            reserve_from(&SMALL, &TURN, 5);
+            barrier.wait();
+            reserve_from(&SMALL, &TURN, 11);
+            assert_eq!(held(), 5 + MAX_BYTES);
+            assert!(SMALL.try_take(6).is_none());
+            assert!(TURN.try_take(1).is_none());
+            reserve_from(&SMALL, &TURN, usize::MAX);
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(grow);
+            scope.spawn(grow);
+        });
+        assert!(SMALL.try_take(10).is_some());
     }
 }
