@@ -1,9 +1,12 @@
 //! Bounds the memory for messages that several queues have read from their stores.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{sleep, timeout};
 
 /// A consumer reads about this much at once, or less while its budget is scarce.
 const BATCH_BYTES: u64 = 1 << 20;
@@ -16,16 +19,25 @@ const MAX_READ_DIVISOR: u32 = 4;
 const UNIT_BYTES: u64 = 1024;
 /// The most permits that a semaphore has on any platform.
 const MAX_UNITS: u32 = u32::MAX >> 3;
+/// How long a consumer waits for the budget before it reads beyond it.
+const OVERDRAFT_DELAY: Duration = Duration::from_secs(3);
+/// How long a read beyond the budget delays the next one, because its consumer may stall too.
+const OVERDRAFT_TURN: Duration = Duration::from_secs(5);
 
 /// The memory that queues [share](crate::Queue::set_read_budgets) for messages from their stores.
 /// Clones refer to the same memory. The default has no limit.
 ///
 /// While more than half is free, each consumer reads ahead. After that, it reads only when its
 /// earlier messages are sent, and waits for its turn if the next one is large.
+///
+/// Stalled consumers may hold all of it. So after three seconds, consumers without a message in
+/// memory read beyond the budget, one at a time. Each that stalls then keeps that one read.
 #[derive(Clone, Debug)]
 pub struct ReadBudget {
     permits: Arc<Semaphore>,
     units: u32,
+    /// Has a receiver while the last read beyond the budget is in memory.
+    overdraft: Arc<Mutex<watch::Sender<()>>>,
 }
 
 impl ReadBudget {
@@ -37,6 +49,7 @@ impl ReadBudget {
         Self {
             permits: Arc::new(Semaphore::new(units as usize)),
             units,
+            overdraft: Arc::default(),
         }
     }
 
@@ -59,6 +72,14 @@ impl ReadBudget {
             permits.acquire_many_owned(units).await.ok()
         }
     }
+
+    /// Waits for the turn to read beyond the budget. Dropping the result ends the turn early.
+    async fn overdraw(&self) -> watch::Receiver<()> {
+        let mut last = self.overdraft.lock().await;
+        let _: Result<(), _> = timeout(OVERDRAFT_TURN, last.closed()).await;
+        *last = watch::Sender::default();
+        last.subscribe()
+    }
 }
 
 impl Default for ReadBudget {
@@ -72,6 +93,8 @@ pub(crate) struct ReadAhead {
     budget: ReadBudget,
     /// Has a receiver for each read whose messages are still in memory.
     held: watch::Sender<()>,
+    /// Whether the last large read was beyond the budget. The next one then skips the delay.
+    has_overdrawn: AtomicBool,
 }
 
 impl ReadAhead {
@@ -79,6 +102,7 @@ impl ReadAhead {
         Self {
             budget,
             held: watch::Sender::default(),
+            has_overdrawn: AtomicBool::new(false),
         }
     }
 
@@ -97,8 +121,24 @@ impl ReadAhead {
         if self.budget.is_scarce() {
             self.held.closed().await;
         }
+        let overdraft = async {
+            if !self.has_overdrawn.load(Relaxed) {
+                sleep(OVERDRAFT_DELAY).await;
+            }
+            self.held.closed().await;
+            self.budget.overdraw().await
+        };
+        let (permit, turn) = tokio::select! {
+            biased;
+            permit = self.budget.reserve(bytes) => (permit, None),
+            turn = overdraft => (None, Some(turn)),
+        };
+        if bytes > SMALL_BYTES {
+            self.has_overdrawn.store(turn.is_some(), Relaxed);
+        }
         Reservation(Some(Arc::new(Held {
-            _permit: self.budget.reserve(bytes).await,
+            _permit: permit,
+            _turn: turn,
             _reader: self.held.subscribe(),
         })))
     }
@@ -111,6 +151,7 @@ pub struct Reservation(Option<Arc<Held>>);
 #[derive(Debug)]
 struct Held {
     _permit: Option<OwnedSemaphorePermit>,
+    _turn: Option<watch::Receiver<()>>,
     _reader: watch::Receiver<()>,
 }
 
@@ -142,11 +183,12 @@ impl AsRef<[u8]> for ReservedPayload {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use tokio::time::Instant;
 
     use super::*;
 
-    #[test]
-    fn stalled_consumers_stay_within_the_budget_and_small_messages_pass_them() {
+    #[tokio::test]
+    async fn stalled_consumers_stay_within_the_budget_and_small_messages_pass_them() {
         const MESSAGE_BYTES: u64 = 1 << 20;
         let budget = ReadBudget::new(8 * MESSAGE_BYTES);
         let mut held = Vec::new();
@@ -165,5 +207,27 @@ mod tests {
         assert!(consumer.reserve(100).now_or_never().is_some());
         held.truncate(6);
         assert!(consumer.reserve(u64::MAX).now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn healthy_consumer_passes_those_that_hold_the_whole_budget() {
+        const MESSAGE_BYTES: u64 = 1 << 20;
+        let budget = ReadBudget::new(4 * MESSAGE_BYTES);
+        let stalled = Vec::from_iter((0..5).map(|_| ReadAhead::new(budget.clone())));
+        let start = Instant::now();
+        let mut held = Vec::new();
+        for consumer in &stalled {
+            held.push(consumer.reserve(MESSAGE_BYTES).await);
+        }
+        assert_eq!(start.elapsed(), OVERDRAFT_DELAY);
+
+        let healthy = ReadAhead::new(budget);
+        for _ in 0..10 {
+            drop(healthy.reserve(MESSAGE_BYTES).await);
+        }
+        assert_eq!(start.elapsed(), 2 * OVERDRAFT_DELAY + OVERDRAFT_TURN);
+        let second = stalled[4].reserve(MESSAGE_BYTES);
+        assert!(timeout(10 * OVERDRAFT_TURN, second).await.is_err());
+        drop(held);
     }
 }

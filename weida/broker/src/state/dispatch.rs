@@ -297,9 +297,14 @@ impl<C: Codec> QueueState<C> {
         let mut bytes = 0;
         while batch.len() < BATCH_MESSAGES
             && bytes < max_bytes
-            && let Some(seq) = consumer.assigned.pop_front()
+            && let Some(&seq) = consumer.assigned.front()
         {
             bytes += self.log.row(seq).map_or(0, |row| u64::from(row.size));
+            // Small messages must not wait for the memory of a large one behind them.
+            if bytes > max_bytes && !batch.is_empty() {
+                break;
+            }
+            consumer.assigned.pop_front();
             batch.push((seq, self.log.cached(seq)));
             let redeliveries = group.failures.get_mut(&seq).map_or(0, |failures| {
                 failures.redeliveries += 1;

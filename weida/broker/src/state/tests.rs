@@ -1011,3 +1011,18 @@ fn consumer_is_stuck_if_it_holds_several_messages_or_only_requeues() {
         assert_eq!(queue.state.find_stuck(queue.now), None);
     }
 }
+
+#[test]
+fn batch_ends_before_the_message_that_would_exceed_its_size() {
+    let mut fixture = Fixture::new(true);
+    let group = fixture.register(1, "till", "");
+    let consumer = fixture.attach(group, 1, "", 10);
+    fixture.send("a", 3);
+    let size = fixture.state.totals(fixture.now).bytes / 3;
+    for max_bytes in [size + 1, 1] {
+        let Work::Deliver(batch, _) = fixture.state.take_work(consumer, max_bytes) else {
+            panic!("no batch of {max_bytes} bytes");
+        };
+        assert_eq!(batch.len(), 1);
+    }
+}
