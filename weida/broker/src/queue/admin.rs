@@ -104,6 +104,13 @@ impl<C: Codec> Queue<C> {
         self.state.lock().evictable_absence()
     }
 
+    /// Returns the most bytes that [`evict_subscription`](Self::evict_subscription) can free in all.
+    /// It frees fewer if other subscriptions hold the same messages.
+    #[must_use]
+    pub fn evictable_bytes(&self) -> u64 {
+        self.state.lock().evictable_bytes(Instant::now())
+    }
+
     /// Deletes the subscription with messages that has had no consumer for longest, and returns
     /// whether there was one. That time must be at least seven days, and the queue must have no
     /// [`expiry`](QueueLimits::expiry).

@@ -49,18 +49,27 @@ impl<C: Codec> QueueState<C> {
         expired.into_iter().filter_map(discard).collect()
     }
 
-    /// Returns the longest absence among the `wanted` subscriptions that can be evicted.
-    fn longest_absent(&self, wanted: impl Fn(&Group) -> bool) -> Option<(Duration, GroupId)> {
+    /// Returns the subscriptions that can be evicted, with their absence.
+    fn removable(&self) -> impl Iterator<Item = (Duration, &Group)> {
         // An expiry is also the time for which a consumer can rely on its subscription.
-        if self.limits.expiry != Duration::MAX {
-            return None;
-        }
+        let has_expiry = self.limits.expiry != Duration::MAX;
         let groups = self.groups.values();
         groups
-            .filter(|group| !group.has_consumers() && wanted(group))
-            .filter_map(|group| Some((group.owner.as_ref()?.absent, group.id)))
+            .filter(move |group| !has_expiry && !group.has_consumers())
+            .filter_map(|group| Some((group.owner.as_ref()?.absent, group)))
             .filter(|(absent, _)| *absent >= EVICTABLE_AFTER)
-            .max()
+    }
+
+    /// Returns the longest absence among the `wanted` subscriptions that can be evicted.
+    fn longest_absent(&self, wanted: impl Fn(&Group) -> bool) -> Option<(Duration, GroupId)> {
+        let candidates = self.removable().filter(|(_, group)| wanted(group));
+        candidates.map(|(absent, group)| (absent, group.id)).max()
+    }
+
+    /// See [`Queue::evictable_bytes`](crate::Queue::evictable_bytes).
+    pub(crate) fn evictable_bytes(&self, now: Instant) -> u64 {
+        let bytes: u64 = self.removable().map(|(_, group)| group.bytes).sum();
+        bytes.min(self.totals(now).bytes)
     }
 
     /// See [`Queue::evictable_absence`](crate::Queue::evictable_absence).

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use tokio::sync::Semaphore;
 use weida_broker::{Codec, Queue, QueueLimits, ReadBudget};
@@ -25,6 +26,8 @@ const DEAD_LETTER_BYTES: u64 = 8 << 20;
 const MAX_READS: usize = 8;
 /// The most subscriptions that one check evicts.
 const MAX_EVICTIONS: usize = 16;
+/// Freeing less does not help a store that is limited by its disk.
+const MIN_DISK_RELIEF_BYTES: u64 = 8 << 20;
 
 /// The memory that all queues share.
 pub(super) struct QueueMemory {
@@ -34,6 +37,8 @@ pub(super) struct QueueMemory {
     deliveries: ReadBudget,
     /// A route whose dead-letter queue is full may wait, which must not stop the other routes.
     dead_letters: HashMap<RouteId, ReadBudget>,
+    /// The largest capacity that the store has had, which is its limit unless the disk was short.
+    peak_capacity: AtomicU64,
 }
 
 impl Default for QueueMemory {
@@ -43,6 +48,7 @@ impl Default for QueueMemory {
             reads: Arc::new(Semaphore::new(MAX_READS)),
             deliveries: ReadBudget::default(),
             dead_letters: HashMap::new(),
+            peak_capacity: AtomicU64::new(0),
         }
     }
 }
@@ -81,22 +87,38 @@ impl QueueMemory {
         let mut counts = Vec::new();
         for queue in queues {
             if queue.limits().max_messages <= default_messages {
-                counts.push((queue, queue.stats().messages));
+                counts.push((*queue, queue.stats().messages));
             } else {
                 queue.limit_index(u64::MAX);
             }
         }
         let total: u64 = counts.iter().map(|(_, messages)| messages).sum();
         let entries = self.part(INDEX_DIVISOR) / ROW_OVERHEAD;
-        let mut is_full = used > capacity / 100 * FULL_PERCENT;
-        for (queue, messages) in counts {
+        let mut is_index_full = false;
+        for &(queue, messages) in &counts {
             let max_messages = index_limit(entries, total - messages);
             queue.limit_index(max_messages);
-            is_full |= messages >= max_messages;
+            is_index_full |= messages >= max_messages;
         }
-        if is_full {
+        if self.can_relieve_store(queues, used, capacity) {
             evict_longest_absent(queues);
+        } else if is_index_full {
+            evict_longest_absent(&Vec::from_iter(counts.iter().map(|(queue, _)| *queue)));
         }
+    }
+
+    /// Returns whether the store is full, and evictions would make a difference.
+    fn can_relieve_store(&self, queues: &[&Queue<impl Codec>], used: u64, capacity: u64) -> bool {
+        let peak = self.peak_capacity.fetch_max(capacity, Relaxed);
+        // The store's own users stop before its capacity. Otherwise the limit was lowered, or
+        // another program has filled the disk and would take whatever is freed.
+        if used <= capacity / 100 * FULL_PERCENT || used >= capacity {
+            return false;
+        }
+        // On a crowded disk the store can be tiny, and a part of it makes no difference.
+        let relief = (capacity / 100).max(MIN_DISK_RELIEF_BYTES.min(peak / 100));
+        let held: u64 = queues.iter().map(|queue| queue.evictable_bytes()).sum();
+        held >= relief
     }
 }
 
@@ -159,6 +181,19 @@ mod tests {
             sleep(Duration::from_secs(2)).await;
         }
         let queues = Vec::from_iter(queues.iter().map(|queue| &**queue));
+        // Another program fills the disk, the limit is lowered, and the messages are too few.
+        let memory = QueueMemory::default();
+        for (used, capacity) in [
+            (90, 1 << 30),
+            (90, 100),
+            (90, 90),
+            (90, 50),
+            (90 << 20, 100 << 20),
+        ] {
+            memory.divide(&queues, used, capacity);
+            assert!(queues.iter().all(|queue| queue.subscription_count() == 1));
+        }
+        QueueMemory::default().divide(&queues, 100, 100);
         for (used, expected) in [
             (80, [1, 1, 1]),
             (90, [1, 1, 0]),
@@ -178,5 +213,36 @@ mod tests {
             assert_eq!(index_limit(8000, total), expected);
             total += expected;
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_index_spares_the_subscriptions_of_a_queue_with_raised_limit() {
+        let mut running = JoinSet::new();
+        let mut raised = QueueLimits::default();
+        raised.max_messages += 1;
+        let mut consumer = LocalConsumer::default();
+        consumer.peer = Some(Fingerprint::of_spki(b"till"));
+        consumer.subscription = Some("till".to_owned());
+        let mut queues = Vec::new();
+        for limits in [raised, QueueLimits::default()] {
+            let store = Arc::new(MemoryStore::default());
+            let queue = Queue::new("/events", QueueKind::Subscriptions, limits, store);
+            let runner = Arc::clone(&queue);
+            running.spawn(async move { runner.run(CancellationToken::new()).await });
+            queue.register(&consumer).await.unwrap();
+            for _ in 0..MIN_MESSAGES {
+                queue.enqueue(Message::new("a", "1")).await.unwrap();
+            }
+            sleep(Duration::from_secs(2)).await;
+            advance(Duration::from_hours(8 * 24)).await;
+            sleep(Duration::from_secs(2)).await;
+            queues.push(queue);
+        }
+        let queues = Vec::from_iter(queues.iter().map(|queue| &**queue));
+        let mut memory = QueueMemory::default();
+        memory.configure(Some(1), |_| true);
+        memory.divide(&queues, 0, 100);
+        let counts = Vec::from_iter(queues.iter().map(|queue| queue.subscription_count()));
+        assert_eq!(counts, [1, 0]);
     }
 }
