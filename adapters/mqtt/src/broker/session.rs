@@ -64,6 +64,7 @@ pub(crate) use key::TableKey;
 pub(crate) use queue::{
     EnqueueResult, Line, OutboundQueue, PullLimits, ReceiverLimits, Shortage, StoredCopy,
 };
+pub(crate) use queue_reservation::INDEX_ENTRY_BYTES;
 pub(crate) use slots::{PrincipalLimits, SessionSlot, SessionSlots};
 pub(crate) use subscriptions::{Subscription, Subscriptions};
 pub(crate) use table::SessionTable;

@@ -20,7 +20,7 @@ use weida_engine::{Principal, Reason, Untrusted};
 use super::context::ServerContext;
 use super::reauthorize::find_listener;
 use super::store_demand::{self, StoreDemand};
-use crate::broker::session::{Session, Shortage, max_index_bytes};
+use crate::broker::session::{INDEX_ENTRY_BYTES, Session, Shortage, max_index_bytes};
 
 /// How often the store is checked, which spools can fill too.
 const STORE_INTERVAL: Duration = Duration::from_secs(5);
@@ -95,6 +95,13 @@ impl ServerContext {
             evicted += 1;
         }
         true
+    }
+
+    /// Evicts sessions while the listener group is at `limits.max_filters_total`. The caller must
+    /// hold an atomic batch.
+    pub(super) fn make_room_for_filter(&self) {
+        let max = self.limits.max_filters_total.get();
+        while self.router.len() >= max && self.evict_one(Resource::Subscriptions, 0) {}
     }
 
     /// Evicts a session that holds `resource`, for a claim that has `evicted` others already.
@@ -272,12 +279,17 @@ fn evict_some(
         return false;
     }
     let now = Instant::now();
-    let mut has_expired = false;
+    let mut expired = Expired::default();
     let mut needy = BTreeMap::<Shortage, HashSet<u64>>::new();
     for session in first.sessions.all() {
         let mut outbound = session.outbound();
         // Expired messages stay in the queue of an absent client until they are in the way.
-        has_expired |= !outbound.is_responsive() && outbound.drop_expired(now);
+        let (copies, bytes) = outbound.backlog();
+        if !outbound.is_responsive() && outbound.drop_expired(now) {
+            let (copies_left, bytes_left) = outbound.backlog();
+            expired.copies += copies.saturating_sub(copies_left);
+            expired.bytes += bytes.saturating_sub(bytes_left);
+        }
         let shortage = outbound.take_shortage();
         drop(outbound);
         if let Some(shortage) = shortage
@@ -286,16 +298,35 @@ fn evict_some(
             needy.entry(shortage).or_default().insert(session.number());
         }
     }
-    if has_expired || evict_revoked_for(servers, first, shortages, is_store_full) {
+    // A trickle of expiring messages must not protect the sessions that cause the shortage.
+    let is_relieved = |shortage| expired.freed(shortage) > first.relief_bytes(shortage);
+    if is_relieved(Shortage::Store) || evict_revoked_for(servers, first, shortages, is_store_full) {
         return true;
     }
     if is_store_needed {
         // Spools and queues need the room too, so every absent session may have to give way.
         needy.entry(Shortage::Store).or_default().clear();
     }
-    needy
-        .into_iter()
-        .any(|(shortage, sessions)| evict_absent_for(servers, first, shortage, &sessions))
+    needy.into_iter().any(|(shortage, sessions)| {
+        is_relieved(shortage) || evict_absent_for(servers, first, shortage, &sessions)
+    })
+}
+
+/// The queued copies that expired in one round, and their size.
+#[derive(Default)]
+struct Expired {
+    copies: usize,
+    bytes: usize,
+}
+
+impl Expired {
+    /// Returns the approximate bytes that they have freed for a `shortage`.
+    const fn freed(&self, shortage: Shortage) -> usize {
+        match shortage {
+            Shortage::Store => self.bytes,
+            Shortage::Memory | Shortage::Index => self.copies * INDEX_ENTRY_BYTES,
+        }
+    }
 }
 
 /// Evicts the largest of the revoked sessions that hold what is short. Returns whether there were any.

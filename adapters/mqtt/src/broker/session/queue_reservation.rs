@@ -13,7 +13,7 @@ use super::journal::Journal;
 use super::message::Message;
 
 /// The approximate memory of a copy that is only in the store, in the indexes of queue and store.
-pub(super) const INDEX_ENTRY_BYTES: usize = 128;
+pub(crate) const INDEX_ENTRY_BYTES: usize = 128;
 /// The approximate size of a stored copy beside the cost of its message.
 const ROW_BYTES: usize = 32;
 

@@ -152,6 +152,10 @@ impl ConnectionDriver {
         if !exists && !self.server.make_room(account, Claim::Subscription, check) {
             return Err((ReasonCode::QuotaExceeded, RejectionCause::Limit));
         }
+        // With several logins, the account's share has ended before this limit.
+        if !exists && !self.server.has_several_logins() {
+            self.server.make_room_for_filter();
+        }
         let mut options = subscription.options;
         options.max_qos = options.max_qos.min(self.server.protocol_limits.max_qos);
         if self.is_bridge() {

@@ -144,6 +144,47 @@ async fn random_client_ids_displace_only_each_other() {
 }
 
 #[tokio::test]
+async fn absent_sessions_give_way_at_the_filter_limit_of_an_anonymous_listener() {
+    let mut config = config();
+    config.listeners[0].common.auth = vec![AuthMethod::Anonymous];
+    config.limits.max_filters_total = Count::new(2);
+    let server = TestServer::with_disk(config, &Disk::new()).await;
+    let ids = ["first", "second", "third"];
+    for id in ids {
+        visit(&server, id, id).await;
+    }
+    assert_eq!(ids.map(|id| has_session(&server, id)), [true, false, true]);
+}
+
+#[tokio::test]
+async fn trickle_of_expiring_messages_does_not_stop_the_eviction() {
+    let mut disk = Disk::new();
+    disk.0 = Arc::new(MemoryStore::new(1 << 20, 4 << 20));
+    let server = TestServer::with_disk(config(), &disk).await;
+    visit(&server, "ann", "ticks").await;
+    visit(&server, "backend", "readings").await;
+    for number in 0..6 {
+        let id = format!("random-{number}");
+        visit(&server, &id, &id).await;
+    }
+    let mut device = server.client("device").await;
+    for number in 0..60 {
+        let topic = format!("random-{}", number % 6);
+        device.publish_acked(&topic, &[0; 40_000]).await;
+    }
+    for _ in 0..60 {
+        let mut tick = message("ticks", b"1", QoS::AtLeastOnce);
+        tick.properties.message.message_expiry_secs = Some(1);
+        device.publish_with(tick).await;
+        device.puback().await;
+        device.publish_acked("readings", &[0; 40_000]).await;
+        advance_clock(Duration::from_secs(2)).await;
+    }
+    assert!(server.metrics.sessions_evicted.get() > 0);
+    assert_eq!(server.metrics.queue_dropped(QueueFull::DropNewest).get(), 0);
+}
+
+#[tokio::test]
 async fn queues_of_random_client_ids_give_way_in_the_store() {
     let mut disk = Disk::new();
     disk.0 = Arc::new(MemoryStore::new(1 << 20, 4 << 20));
