@@ -49,7 +49,7 @@ use tracing::error;
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::call_limit::{CallLimit, CallResult, OpenCall, TimeoutCause};
 pub use self::counters::{CauseCounts, Counters};
-pub use self::guarantee::{Policy, UnroutableBasis};
+pub use self::guarantee::{KeepingReaders, Policy, UnroutableBasis};
 #[cfg(feature = "test-util")]
 pub use self::plan_kind::PlanKind;
 pub use self::rate::Rate;

@@ -291,8 +291,8 @@ impl RouteRules {
         }
         if (self.changes_messages || self.has_forbidden_reply_address(envelope)) && !is_final {
             let changes = changes.unwrap_or_default();
-            // Such a message never becomes a dead letter.
-            if envelope.is_best_effort() && !self.transforms_replies {
+            // Such a message never becomes a dead letter, unless a reader of the path keeps it.
+            if envelope.is_best_effort() && !self.transforms_replies && !self.writes_path {
                 envelope.original = Original::Unavailable;
                 self.apply_changes(changes, envelope)?;
             } else {

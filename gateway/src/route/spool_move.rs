@@ -168,6 +168,7 @@ impl RouteShared {
                     .clone()
                     .map(|message| message.spooled_bytes())
                     .sum(),
+                adopted_bytes: 0,
             };
             let oldest = messages.map(|message| message.received_at).min();
             top = added.range.start;

@@ -409,10 +409,14 @@ impl TableScanner<'_> {
         let mut recovered = RecoveredRoute::default();
         let mut sampled = 0u64;
         let mut overhead = 0u64;
+        let mut adopted = 0u64;
         let visit = |_, _, row: Option<(MessageRow<'_>, usize)>| {
             let Some((row, size)) = row else { return };
             sampled += 1;
             overhead += (size - row.spooled_bytes()) as u64;
+            if row.is_kept_while_room() {
+                adopted += size as u64;
+            }
             recovered.route = row.route.into();
         };
         self.visit(Table::Spool, range.clone(), SAMPLE_BYTES, visit)
@@ -424,6 +428,7 @@ impl TableScanner<'_> {
             range: first..last.map_or(first, |(_, number)| number + 1),
             messages: summary.entries,
             bytes: summary.value_bytes.saturating_sub(overhead),
+            adopted_bytes: adopted.saturating_mul(summary.entries) / sampled.max(1),
         };
         Ok(recovered)
     }

@@ -135,6 +135,8 @@ enum SourceRow {
     ThroughPath(KindRow, PriorGuarantee),
     /// See [`Envelope::kept_while_room`]. Format 4 has added this.
     WhileRoom(KindRow, Option<PriorGuarantee>),
+    /// Like `Unacknowledged`, and a reader of the route's path keeps it. Format 4 has added this.
+    PassedOn,
 }
 
 /// The stored form of a [`SourceKind`].
@@ -155,6 +157,7 @@ impl SourceRow {
             SourceKind::Log => (Self::Log, KindRow::Log),
         };
         match envelope.prior_guarantee {
+            _ if envelope.is_kept_while_room() && envelope.is_best_effort() => Self::PassedOn,
             prior if envelope.is_kept_while_room() => Self::WhileRoom(kind, prior),
             _ if envelope.is_best_effort() => Self::Unacknowledged,
             Some(prior) => Self::ThroughPath(kind, prior),
@@ -165,7 +168,9 @@ impl SourceRow {
     /// A row remains until its message is delivered, so the store is a source that redelivers.
     const fn facts(self) -> (SourceMode, SourceKind) {
         let kind = match self {
-            Self::Unacknowledged => return (SourceMode::Unacknowledged, SourceKind::AsPlanned),
+            Self::Unacknowledged | Self::PassedOn => {
+                return (SourceMode::Unacknowledged, SourceKind::AsPlanned);
+            }
             Self::AsPlanned => KindRow::AsPlanned,
             Self::Live => KindRow::Live,
             Self::Queue => KindRow::Queue,
@@ -185,7 +190,12 @@ impl SourceRow {
         match self {
             Self::ThroughPath(_, prior) => Some(prior),
             Self::WhileRoom(_, prior) => prior,
-            Self::AsPlanned | Self::Unacknowledged | Self::Live | Self::Queue | Self::Log => None,
+            Self::AsPlanned
+            | Self::Unacknowledged
+            | Self::PassedOn
+            | Self::Live
+            | Self::Queue
+            | Self::Log => None,
         }
     }
 }
@@ -281,7 +291,7 @@ impl<'a> MessageRow<'a> {
 
     /// See [`Envelope::kept_while_room`].
     pub(crate) const fn is_kept_while_room(&self) -> bool {
-        matches!(self.source, SourceRow::WhileRoom(..))
+        matches!(self.source, SourceRow::WhileRoom(..) | SourceRow::PassedOn)
     }
 
     /// Returns a number that all parts of one split message share, or `None` if this is no part.

@@ -73,7 +73,10 @@ impl Spool {
     ) -> Result<(), StoreUnavailable> {
         let mut batch = Batch::new();
         // No sender waits for such messages.
-        if rows.iter().all(|(_, envelope)| envelope.is_adopted()) {
+        if rows
+            .iter()
+            .all(|(_, row)| row.is_adopted() || row.is_kept_while_room())
+        {
             batch = batch.with_deferred_sync();
         }
         for (seq, envelope) in rows {
@@ -198,6 +201,7 @@ impl RouteStorage {
             range: first.unwrap_or(0)..last.map_or(0, |last| last + 1),
             messages: summary.entries,
             bytes: 0,
+            adopted_bytes: 0,
         })
     }
 

@@ -159,6 +159,7 @@ async fn large_spool_is_summarized_from_a_sample() {
         range: 5..5 + ROWS,
         messages: ROWS,
         bytes: ROWS * 1000,
+        adopted_bytes: 0,
     };
     assert_eq!(open().await.recovered(), expected);
 }

@@ -258,6 +258,9 @@ impl RouteTable for MemoryRouteTable {
     }
 }
 
+/// About the size of a small message's row.
+const ROW_BYTES: u64 = 128;
+
 /// A [`RouteStore`] in memory.
 #[derive(Debug, Default)]
 pub struct MemoryRouteStore {
@@ -294,17 +297,16 @@ impl RouteStore for MemoryRouteStore {
     fn recovered(&self) -> SpoolContents {
         let rows = self.rows.lock();
         let bounds = rows.keys().next().zip(rows.keys().next_back());
+        let adopted = rows.values().filter(|row| row.is_kept_while_room());
         SpoolContents {
             range: bounds.map_or(0..0, |(first, last)| *first..last + 1),
             messages: rows.len() as u64,
             bytes: rows.values().map(|row| row.payload.len() as u64).sum(),
+            adopted_bytes: adopted.count() as u64 * ROW_BYTES,
         }
     }
 
     fn free_spool_bytes(&self) -> u64 {
-        // About the size of a small message's row.
-        const ROW_BYTES: u64 = 128;
-
         let rows = self.rows.lock().len();
         let max_rows = *self.max_rows.lock();
         max_rows.map_or(u64::MAX, |max| max.saturating_sub(rows) as u64 * ROW_BYTES)

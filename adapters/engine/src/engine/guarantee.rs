@@ -67,6 +67,19 @@ pub enum Keeps {
     All,
 }
 
+/// What the readers of a path do with the messages that its writer only passes on, if any of them
+/// [keeps](Keeps::WhileRoom) those.
+///
+/// The writer must not lose such a message either. It spools the message where a direct route would,
+/// but leaves its guarantee alone, because it may be live data for another reader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeepingReaders {
+    /// The patience of the writer's source.
+    pub patience: Patience,
+    /// Whether one that fails in the writer becomes a dead letter there.
+    pub keep_dead_letters: bool,
+}
+
 /// The guarantee that a route's ends and keys give to its one-way messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeliveryPlan {
@@ -179,8 +192,10 @@ impl Envelope {
         }
         match keeps {
             Keeps::Acknowledged => {}
-            // This is a will at QoS 1 or 2, which must stay behind its client's other messages.
-            Keeps::WhileRoom(Patience::WhileMoving) if !self.is_best_effort() => {}
+            // The sender of a push, or of a will at QoS 1, has not accepted a loss. Such a message
+            // has the route's full guarantee without being adopted.
+            Keeps::WhileRoom(Patience::WhileMoving | Patience::Unlimited)
+                if !self.is_best_effort() => {}
             Keeps::WhileRoom(patience) => {
                 self.source_mode = SourceMode::Adopted;
                 self.kept_while_room = Some(patience);

@@ -403,12 +403,9 @@ impl Completer {
             .edit_sink(|sink| sink.has_own_window = has_own_window);
     }
 
-    /// Sets whether a reader of the sink's path [keeps](crate::Keeps::WhileRoom) the messages that this
-    /// route only passes on. One that fails a check here then becomes a dead letter, as it would on a
-    /// direct route.
-    pub fn set_has_keeping_reader(&self, has_keeping_reader: bool) {
-        self.ends
-            .edit_sink(|sink| sink.has_keeping_reader = has_keeping_reader);
+    /// Sets what the readers of the sink's path do with the messages that the route does not keep.
+    pub fn set_keeping_readers(&self, readers: Option<super::KeepingReaders>) {
+        self.ends.edit_sink(|sink| sink.keeping_readers = readers);
     }
 
     /// Returns the route's counters.

@@ -129,7 +129,7 @@ use self::turns::{Rank, Turns};
 use self::window::SendWindow;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
-use super::guarantee::Guarantee;
+use super::guarantee::{Guarantee, KeepingReaders};
 use super::settings::{Ordering, RouteSettings, SpoolPlan, WhenSlow};
 use super::store::SpoolContents;
 use super::{ConnectionState, Span, SpanEvent};
@@ -234,8 +234,7 @@ pub(crate) struct SinkState {
     pub(crate) is_one_per_key: bool,
     /// Whether the sink limits what is in flight by itself.
     pub(crate) has_own_window: bool,
-    /// See [`SinkHandle::set_has_keeping_reader`](crate::SinkHandle::set_has_keeping_reader).
-    pub(crate) has_keeping_reader: bool,
+    pub(crate) keeping_readers: Option<KeepingReaders>,
 }
 
 impl SinkState {
@@ -264,7 +263,7 @@ impl Default for SinkState {
             preserves_order: true,
             is_one_per_key: false,
             has_own_window: false,
-            has_keeping_reader: false,
+            keeping_readers: None,
         }
     }
 }

@@ -62,6 +62,8 @@ pub struct SpoolContents {
     pub messages: u64,
     /// The payload bytes of all rows.
     pub bytes: u64,
+    /// The estimated size of the rows whose messages are [kept while there is room](crate::Keeps::WhileRoom).
+    pub adopted_bytes: u64,
 }
 
 /// The rows to read.

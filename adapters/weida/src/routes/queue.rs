@@ -722,6 +722,7 @@ async fn run(queue: &Queue, storage: &dyn QueueStorage, stop: CancellationToken)
             range: 0..u64::MAX / 2,
             messages: stats.messages,
             bytes: stats.bytes,
+            adopted_bytes: 0,
         }
     } else {
         storage.spool().recovered()

@@ -95,6 +95,7 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
         return note.to_owned();
     }
     let buffer = approximate_size(settings.buffer_bytes as u64);
+    let holds_up_writers = spec.source.origin.acks.is_yes() || settings.spools_only_copies;
     let then = match settings.overflow {
         Overflow::Spill => return spool(),
         Overflow::Block
@@ -110,9 +111,7 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
                     reader of the path"
                 .to_owned();
         }
-        Overflow::Block
-            if is_reader && spec.source.origin.acks.is_yes() && !spec.accepts_loss() =>
-        {
+        Overflow::Block if is_reader && !spec.accepts_loss() && holds_up_writers => {
             "then the path's writers and its other readers wait too"
         }
         Overflow::Block if is_reader => "further ones are dropped",

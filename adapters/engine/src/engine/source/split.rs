@@ -118,8 +118,10 @@ impl WaitingMessage {
             let part = handle.filter(self.tag, part.into(), true);
             self.steps += steps_on_thread(handle).wrapping_sub(steps_before);
             self.part_bytes += part.envelope.payload.len();
-            if stores_failures
-                && !part.envelope.is_best_effort()
+            // The writer of a path may keep a best-effort part for its readers.
+            let may_be_stored = (stores_failures && !part.envelope.is_best_effort())
+                || handle.settings().spools_only_copies;
+            if may_be_stored
                 && let Some((outcome, reason)) = part.verdict.as_deref()
                 && let OutcomeClass::Rejected(cause) = classify(outcome)
             {

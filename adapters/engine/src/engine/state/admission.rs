@@ -83,16 +83,16 @@ impl AdmissionCheck<'_> {
         let Self {
             message, settings, ..
         } = *self;
+        let patience = self.patience();
+        let can_wait = patience == Patience::Unlimited;
         let admission = match message.guarantee(settings) {
             Guarantee::Request => self.admit_request(),
-            _ if self.is_held_back() && !self.must_not_wait() => Admission::Wait,
+            _ if can_wait && self.is_held_back() && !self.must_not_wait() => Admission::Wait,
             _ if message.verdict.is_some() => self.admit_decided(),
             // A timer has at most one call open, and does not make up for the ticks meanwhile.
             _ if self.follows_open_tick => Admission::Finish(Outcome::Expired),
-            Guarantee::AtLeastOnce | Guarantee::UntilSent => match self.patience() {
-                Patience::Unlimited => self.admit_kept(),
-                patience => self.admit_while_room(patience),
-            },
+            _ if !can_wait => self.admit_while_room(patience),
+            Guarantee::AtLeastOnce | Guarantee::UntilSent => self.admit_kept(),
             Guarantee::AtMostOnce => self.admit_at_most_once(),
             Guarantee::BestEffort => self.admit_best_effort(),
         };
@@ -144,9 +144,13 @@ impl AdmissionCheck<'_> {
     /// Returns the patience of the message's source, if the spool is what saves that source from
     /// losing messages.
     fn patience(&self) -> Patience {
-        match self.message.envelope.kept_while_room {
-            Some(patience) if self.settings.spool.takes_late() && !self.options.replay => patience,
-            Some(_) | None => Patience::Unlimited,
+        let envelope = &self.message.envelope;
+        match envelope.kept_while_room {
+            None => Patience::Unlimited,
+            Some(_) if self.options.replay || !self.settings.can_spool => Patience::Unlimited,
+            // The listener sees no progress until the route has taken all parts of a message.
+            Some(Patience::WhileMoving) if envelope.is_part => Patience::Brief,
+            Some(patience) => patience,
         }
     }
 
@@ -273,6 +277,13 @@ impl AdmissionCheck<'_> {
         let max_bytes = self.settings.spool_write_bytes();
         if !self.spool.has_capacity(self.size(), max_bytes) {
             return Admission::Wait;
+        }
+        // The source of such a message can wait, or it would have been dropped.
+        let is_limited = self.message.envelope.is_kept_while_room()
+            && reason != SpoolReason::Shutdown
+            && !self.options.replay;
+        if is_limited && !self.adopted_rows.has_room() {
+            return Admission::NextSource;
         }
         // At the limit of skipped rows, the spool's reader would stop for all sites.
         if self.shares.is_over_quota(self.message.sender) {

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::engine::ack::AckAction;
 use crate::engine::counters::MessageKind;
+use crate::engine::guarantee::Guarantee;
 use crate::message::envelope::{Envelope, Patience, SourceMode};
 use crate::message::outcome::{DropCause, Outcome};
 use crate::metrics::RetryCause;
@@ -63,6 +64,7 @@ impl RouteCore {
         }
         self.advance_clock(now);
         self.activity.record_input(now);
+        self.mark_for_readers(batch);
         // Backpressure does not stop a QoS 0 publisher. The messages in front of its own are
         // spooled too, to keep their order.
         let must_be_kept = |message: &PendingMessage| {
@@ -74,6 +76,23 @@ impl RouteCore {
         self.sources.append(id, batch, now);
         self.sources.prioritize(id);
         self.admit_backlogs(now);
+    }
+
+    /// Marks the messages that the route does not keep, but a reader of its path does.
+    fn mark_for_readers(&self, batch: &mut VecDeque<PendingMessage>) {
+        let Some(readers) = self.sink.keeping_readers else {
+            return;
+        };
+        for message in batch {
+            let is_passed_on = match message.guarantee(&self.settings) {
+                Guarantee::AtMostOnce | Guarantee::BestEffort => true,
+                Guarantee::AtLeastOnce | Guarantee::UntilSent | Guarantee::Request => false,
+            };
+            if is_passed_on && self.settings.can_spool {
+                Arc::make_mut(&mut message.envelope).kept_while_room = Some(readers.patience);
+                message.sender = message.sender.at_most_once();
+            }
+        }
     }
 
     fn discard_envelope(&mut self, envelope: &Envelope, outcome: &Outcome, now: Instant) {

@@ -14,9 +14,6 @@ const ROW_OVERHEAD: u64 = 128;
 pub(crate) struct AdoptedRows {
     /// The estimated size of their rows.
     bytes: u64,
-    /// The rows below this number are from before the start. Only reading all of them would tell
-    /// the two kinds apart, so they all count.
-    recovered_end: u64,
     /// What the store can still take from this route.
     free_bytes: u64,
     /// The rows that senders which can be slowed have added beyond the deliveries since.
@@ -26,8 +23,7 @@ pub(crate) struct AdoptedRows {
 impl AdoptedRows {
     pub(super) const fn new(recovered: &SpoolContents) -> Self {
         Self {
-            bytes: recovered.bytes + recovered.messages * ROW_OVERHEAD,
-            recovered_end: recovered.range.end,
+            bytes: recovered.adopted_bytes,
             free_bytes: u64::MAX,
             lead: 0,
         }
@@ -51,7 +47,7 @@ impl AdoptedRows {
 
     /// Undoes [`add`](Self::add), because the row is removed.
     pub(super) fn remove(&mut self, entry: &Entry) {
-        if entry.envelope.is_kept_while_room() || entry.seq < self.recovered_end {
+        if entry.envelope.is_kept_while_room() {
             self.bytes = self.bytes.saturating_sub(row_bytes(entry));
         }
     }

@@ -274,6 +274,9 @@ impl RouteCore {
         // A skipped row keeps its key across a reload that changes the ordering.
         entry.key = key;
         entry.row = if is_removed { Row::None } else { Row::Written };
+        if is_removed {
+            self.adopted_rows.remove(entry);
+        }
         let wait = self.keys.table.get(&key).and_then(Key::wait);
         // A row has no count of attempts, so the key has kept that while the message was on disk.
         if let Some(unloaded) = wait.and_then(|wait| wait.unloaded)

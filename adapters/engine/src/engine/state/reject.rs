@@ -13,7 +13,6 @@ use crate::engine::ack::AckAction;
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::DeadLetterTarget;
 use crate::engine::store::StoreUnavailable;
-use crate::message::envelope::Patience;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 
 impl RouteCore {
@@ -40,13 +39,9 @@ impl RouteCore {
         }
         self.activity.record_failure(&reason, now);
         let entry = &mut self.entries[index];
-        let is_passed_on = matches!(
-            entry.guarantee,
-            Guarantee::AtMostOnce | Guarantee::BestEffort
-        );
-        let is_kept_for_reader = is_passed_on && self.sink.has_keeping_reader && self.has_store;
-        if is_kept_for_reader {
-            Arc::make_mut(&mut entry.envelope).kept_while_room = Some(Patience::Unlimited);
+        let is_passed_on = entry.envelope.is_kept_while_room() && !entry.guarantee.is_kept();
+        let readers = self.sink.keeping_readers;
+        if is_passed_on && readers.is_some_and(|readers| readers.keep_dead_letters) {
             return self.dead_letters.insert(index, entry, cause, reason, false);
         }
         let entry = &self.entries[index];

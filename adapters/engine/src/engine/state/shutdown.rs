@@ -52,7 +52,8 @@ impl Shutdown {
 impl Entry {
     /// Sets the deadline of a message that is stored only because of the shutdown.
     pub(super) fn limit_stored_lifetime(&mut self, now: Instant) {
-        if !self.guarantee.is_kept() && self.deadline().is_none() {
+        let is_kept = self.guarantee.is_kept() || self.envelope.is_kept_while_room();
+        if !is_kept && self.deadline().is_none() {
             Arc::make_mut(&mut self.envelope).deliver_by = Some(now + STORED_LIFETIME);
         }
     }
@@ -91,20 +92,27 @@ impl RouteCore {
         }
     }
 
-    /// Admits to the spool the messages of a backlog that would be lost. They are in memory
-    /// already, so they need no room.
+    /// Admits to the spool the messages of a backlog that would be lost, because the process or their
+    /// source ends. They are in memory already, so they need no room in the buffer.
     pub(super) fn store_backlog(&mut self, id: SourceId, now: Instant) {
         let shutdown = self.controls.shutdown;
         let settings = &self.settings;
-        let is_stored = |message: &PendingMessage| shutdown.stores_pending(message, settings);
-        let may_admit = self.controls.phase == Phase::Draining && !self.controls.is_spool_locked();
+        let is_draining = self.controls.phase == Phase::Draining;
+        let has_room =
+            settings.can_spool && self.adopted_rows.has_room() && !self.calls.is_failing();
+        let is_stored = |message: &PendingMessage| {
+            let is_kept = message.envelope.is_kept_while_room() && message.is_fire_and_forget();
+            (is_kept && has_room) || (is_draining && shutdown.stores_pending(message, settings))
+        };
+        let may_admit = !self.controls.is_closed() && !self.controls.is_spool_locked();
         if !may_admit || !self.sources[id].backlog.iter().any(is_stored) {
             return;
         }
         for message in self.sources.remove_from_backlog(id, is_stored) {
             let admission = match message.verdict {
                 Some(_) => Admission::Queue,
-                None => Admission::Spill(SpoolReason::Shutdown),
+                None if is_draining => Admission::Spill(SpoolReason::Shutdown),
+                None => Admission::Spill(SpoolReason::Late),
             };
             self.admit(id, message, admission, now);
         }

@@ -114,7 +114,8 @@ impl RouteCore {
             SpoolReason::Shutdown => {}
         }
         let entry = &self.entries[index];
-        let has_sender = !self.settings.spool.lets_pass(entry.guarantee);
+        let has_sender =
+            !self.settings.spool.lets_pass(entry.guarantee) || entry.envelope.is_kept_while_room();
         self.spool.arrive(Arrival {
             seq: entry.seq,
             index,

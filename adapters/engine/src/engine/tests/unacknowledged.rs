@@ -195,20 +195,43 @@ async fn message_is_resent_and_dead_lettered_but_never_stops_the_route() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn writer_of_a_path_keeps_a_failed_message_only_for_a_reader_that_would() {
-    let mut route = Route::new(|settings| {
-        settings.plan = DeliveryPlan::AtMostOnce;
-        settings.dead_letter = DeadLetterTarget::Discard;
-    });
-    for (number, has_keeping_reader) in [(1, false), (2, true)] {
-        route.sink.set_has_keeping_reader(has_keeping_reader);
-        let mut envelope = message("a", number);
+async fn writer_of_a_path_keeps_messages_only_for_a_reader_that_would() {
+    for is_kept in [false, true] {
+        let mut route = Route::new(|settings| {
+            settings.plan = DeliveryPlan::AtMostOnce;
+            settings.dead_letter = DeadLetterTarget::Discard;
+        });
+        let readers = KeepingReaders {
+            patience: Patience::None,
+            keep_dead_letters: true,
+        };
+        route.sink.set_keeping_readers(is_kept.then_some(readers));
+        let mut envelope = message("a", 1);
         envelope.source_mode = SourceMode::Unacknowledged;
         let cause = DropCause::BadPayload;
         route.source.reject(None, envelope, cause, "not JSON");
         route.acks().await;
+        assert_eq!(route.dead_letters().len(), usize::from(is_kept));
+
+        route.engine.set_paused(true);
+        route.publish("a", 0..100).await;
+        assert_eq!(route.source.backlog() == 0, is_kept);
+        route.engine.set_paused(false);
+        let deliveries = route.take().await;
+        assert_eq!(numbers(&deliveries), Vec::from_iter(0..100));
+        assert!(deliveries[0].envelope.is_best_effort());
     }
-    assert_eq!(route.dead_letters(), [(2, DropCause::BadPayload)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_disconnects_while_it_is_slowed_loses_nothing() {
+    let mut route = keeping_route(Arc::default(), Patience::WhileMoving);
+    for number in 0..100 {
+        route.send_at_most_once("a", number);
+    }
+    assert!(route.source.backlog() > 0);
+    assert_eq!(route.source.shed(0), 0);
+    assert_eq!(route.accept_all().await, Vec::from_iter(0..100));
 }
 
 #[tokio::test(start_paused = true)]

@@ -134,10 +134,20 @@ impl Feed {
         self.reader.route.settings().plan.keeps_all()
     }
 
-    /// Returns whether the reader would dead-letter a message that the writer does not keep.
-    pub(super) fn keeps_dead_letters(&self) -> bool {
-        let target = self.reader.route.settings().dead_letter;
-        self.is_active() && self.keeps_while_room.is_some() && target != DeadLetterTarget::Discard
+    /// Returns whether the reader, or one behind its own path, may keep a message that the writer
+    /// does not.
+    pub(super) fn may_keep(&self) -> bool {
+        self.is_active() && (self.keeps_while_room.is_some() || self.lets_readers_keep())
+    }
+
+    /// Returns whether such a message may also become a dead letter.
+    pub(super) fn may_keep_dead_letters(&self) -> bool {
+        let discards = self.reader.route.settings().dead_letter == DeadLetterTarget::Discard;
+        self.may_keep() && (!discards || self.lets_readers_keep())
+    }
+
+    fn lets_readers_keep(&self) -> bool {
+        self.reader.route.spec().patience_at_readers.is_some()
     }
 
     /// Returns whether the reader leaves the writer's messages at their source during an outage.

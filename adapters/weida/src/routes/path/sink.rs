@@ -18,11 +18,11 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::Flow;
-use weida_engine::engine::{Progress, Unroutable, UnroutableBasis};
+use weida_engine::engine::{KeepingReaders, Progress, Unroutable, UnroutableBasis};
 use weida_engine::message::reserved::QUEUE_HEADER;
 use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Envelope, MessageId, Outcome,
-    Reason, Resent, RouteId, SinkHandle, SourceKind, Topic, WEIDA,
+    Patience, Reason, Resent, RouteId, SinkHandle, SourceKind, Topic, WEIDA,
 };
 
 use super::Readers;
@@ -208,10 +208,17 @@ impl PathSink {
     fn update_feeds(&mut self) {
         let readers = self.readers.borrow_and_update().clone();
         self.feeds.update(&readers, self.route.spec());
-        let has_keeping_reader = self.feeds.iter().any(Feed::keeps_dead_letters);
-        self.sink.set_has_keeping_reader(has_keeping_reader);
+        self.sink.set_keeping_readers(self.keeping_readers());
         self.adjust_pace();
         self.sink.retry_now();
+    }
+
+    fn keeping_readers(&self) -> Option<KeepingReaders> {
+        let readers = KeepingReaders {
+            patience: self.route.spec().patience_at_readers?,
+            keep_dead_letters: self.feeds.iter().any(Feed::may_keep_dead_letters),
+        };
+        self.feeds.iter().any(Feed::may_keep).then_some(readers)
     }
 
     /// Delivers messages until the sink has ended. This method is cancel safe.
@@ -576,7 +583,8 @@ impl PathSink {
         let very_late = holders(SLOW_TICKS);
         let is_awaited = |feed: &&Feed| {
             let is_stalled = feed.progress != Progress::Moving && late.contains(&feed.key());
-            let has_no_room = feed.backlog == Backlog::Stuck && feed.keeps_all();
+            let keeps = feed.keeps_all() || feed.keeps_while_room == Some(Patience::Unlimited);
+            let has_no_room = feed.backlog == Backlog::Stuck && keeps;
             is_stalled
                 || has_no_room
                 || very_late.contains(&feed.key())

@@ -517,6 +517,7 @@ impl World {
             range: bounds.map_or(0..0, |(first, last)| *first..last + 1),
             messages: self.rows.len() as u64,
             bytes: self.rows.len() as u64 * 8,
+            adopted_bytes: 0,
         };
         self.core = RouteCore::new("r".into(), Some(spool), SMALL_LIMITS, self.now);
         self.source = self.core.sources.add(self.options);
