@@ -391,15 +391,9 @@ async fn oversized_message_does_not_affect_others_and_long_topics_pass() {
         let last = fixture.client.read_stream(name, 2).await.remove(1);
         assert!(last.subject.ends_with(&long), "{name}");
         assert_eq!(last.headers.unwrap().get("h39").unwrap().as_str(), "39");
-        // Only a stream source can keep a message until its dead letter is stored. The other
-        // sources drop it.
-        let counter = if name == "stream" {
-            "dead_lettered"
-        } else {
-            "dropped"
-        };
-        let series =
-            format!("weida_gateway_route_{counter}_total{{route=\"{name}\",cause=\"too_large\"}}");
+        let series = format!(
+            "weida_gateway_route_dead_lettered_total{{route=\"{name}\",cause=\"too_large\"}}"
+        );
         gateway.wait_for_metric(&series, 1.0).await;
     }
 }
