@@ -286,7 +286,10 @@ impl RouteConfig {
         all: &'a [Self],
     ) -> Vec<(&'a Self, Option<&'static str>)> {
         let limit = |route: &Self| {
-            let is_limited = route.route.delivery() == DeliveryClass::AtMostOnce;
+            // Such a writer leaves it to this reader to keep what has arrived.
+            let is_passed_on =
+                route.patience_at_readers.is_some() && self.route.plan.keeps_unacknowledged();
+            let is_limited = route.route.delivery() == DeliveryClass::AtMostOnce && !is_passed_on;
             is_limited.then(|| route.delivery_limit.unwrap_or("as configured"))
         };
         let reliable = graph::roots(self, all, &[Edge::Path], |route| limit(route).is_none());

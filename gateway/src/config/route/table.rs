@@ -224,8 +224,8 @@ pub struct Dedup {
 #[serde(default)]
 pub struct DeadLetterOptions {
     /// Where dead letters go. A table like a route's `to` sends them there, over a route named
-    /// `NAME.dead`. The default is `store`, or `discard` if the source does not wait for
-    /// acknowledgements.
+    /// `NAME.dead`. The default is `store`, or `discard` for live data and with
+    /// `delivery = "at-most-once"`.
     pub to: Option<DeadLetterDestination>,
     /// Maximum number of stored dead letters. By default only the room for them limits them. For a
     /// store in memory, the default is 10000.

@@ -1,6 +1,6 @@
 //! Limits the rows of the messages that a route [keeps while it has room](crate::Keeps::WhileRoom).
 
-use super::{ENTRY_OVERHEAD, Entry};
+use super::{ENTRY_OVERHEAD, Entry, Row};
 use crate::engine::store::SpoolContents;
 
 /// The assumed size of a row without its payload, topic and headers.
@@ -14,6 +14,8 @@ const ROW_OVERHEAD: u64 = 128;
 pub(crate) struct AdoptedRows {
     /// The estimated size of their rows.
     bytes: u64,
+    /// The part of `bytes` that is not written yet, and so is still included in `free_bytes`.
+    pending_bytes: u64,
     /// What the store can still take from this route.
     free_bytes: u64,
     /// The rows that senders which can be slowed have added beyond the deliveries since.
@@ -24,6 +26,7 @@ impl AdoptedRows {
     pub(super) const fn new(recovered: &SpoolContents) -> Self {
         Self {
             bytes: recovered.adopted_bytes,
+            pending_bytes: 0,
             free_bytes: u64::MAX,
             lead: 0,
         }
@@ -35,18 +38,27 @@ impl AdoptedRows {
 
     /// Returns whether another such message may get a row.
     pub(super) const fn has_room(&self) -> bool {
-        self.bytes < self.free_bytes
+        self.bytes + self.pending_bytes < self.free_bytes
     }
 
     /// Counts the row that an entry gets.
     pub(super) fn add(&mut self, entry: &Entry) {
         if entry.envelope.is_kept_while_room() {
             self.bytes += row_bytes(entry);
+            self.pending_bytes += row_bytes(entry);
+        }
+    }
+
+    /// Records that an entry's row is no longer pending, if it was.
+    pub(super) fn end_write(&mut self, entry: &Entry) {
+        if entry.envelope.is_kept_while_room() && entry.row == Row::Pending {
+            self.pending_bytes = self.pending_bytes.saturating_sub(row_bytes(entry));
         }
     }
 
     /// Undoes [`add`](Self::add), because the row is removed.
     pub(super) fn remove(&mut self, entry: &Entry) {
+        self.end_write(entry);
         if entry.envelope.is_kept_while_room() {
             self.bytes = self.bytes.saturating_sub(row_bytes(entry));
         }
@@ -55,6 +67,7 @@ impl AdoptedRows {
     /// Corrects the estimate of an empty route, whose rows may have been moved or lost.
     pub(super) const fn clear(&mut self) {
         self.bytes = 0;
+        self.pending_bytes = 0;
         self.lead = 0;
     }
 

@@ -288,6 +288,7 @@ impl RouteCore {
             self.entries[index].record(SpanEvent::Spooled);
             // This comes first, because `acknowledge` times only a message without a row.
             self.acknowledge(index, AckAction::Acknowledge, Outcome::Stored, now);
+            self.adopted_rows.end_write(&self.entries[index]);
             self.entries[index].row = Row::Written;
             self.dead_letters.set_spooled(seq);
             if self.entries[index].state == State::Spilling {

@@ -88,8 +88,7 @@ impl RouteCore {
         };
         let needs_row = |entry: &Entry| {
             // `report` replaces most of the messages that it holds, which is not worth a write.
-            let stays_in_memory = entry.envelope.is_kept_while_room()
-                && (entry.state == State::Held || !self.adopted_rows.has_room());
+            let stays_in_memory = entry.envelope.is_kept_while_room() && entry.state == State::Held;
             entry.may_get_row()
                 && !stays_in_memory
                 && self.spool_policy.needs_row(describe(entry), now)
@@ -174,7 +173,10 @@ impl RouteCore {
             entry.may_get_row() && newest.get(&entry.key).is_some_and(|seq| entry.seq <= *seq)
         };
         for index in self.entries.select(needs_row) {
-            self.request_row(index);
+            // A whole buffer can become late at once. What exceeds the share stays in memory.
+            if self.adopted_rows.has_room() || !self.entries[index].envelope.is_kept_while_room() {
+                self.request_row(index);
+            }
         }
     }
 }

@@ -157,6 +157,17 @@ async fn half_of_the_spool_is_left_to_acknowledged_messages_also_after_a_restart
 }
 
 #[tokio::test(start_paused = true)]
+async fn buffer_that_becomes_late_at_once_takes_only_half_of_the_spool() {
+    let store = Arc::<MemoryRouteStore>::default();
+    store.set_max_rows(12);
+    let mut route = keeping_route(store, Patience::Brief);
+    route.publish("a", 0..BUFFER).await;
+    sleep(SECOND * 3).await;
+    assert_eq!(route.rows(), 6);
+    assert_eq!(route.accept_all().await, Vec::from_iter(0..BUFFER));
+}
+
+#[tokio::test(start_paused = true)]
 async fn message_passes_a_spool_that_others_have_filled() {
     let store = Arc::<MemoryRouteStore>::default();
     store.set_max_rows(50);
