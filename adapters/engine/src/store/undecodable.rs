@@ -42,8 +42,7 @@ impl dyn Store {
         StoreError::Undecodable { key }
     }
 
-    /// Decodes a row like [`record::decode`], and [reports](Self::report_undecodable) it if it is
-    /// undecodable.
+    /// Decodes a row like [`record::decode`], and reports it if it is undecodable.
     ///
     /// # Errors
     /// Fails like [`record::decode`].
