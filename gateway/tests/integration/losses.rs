@@ -22,7 +22,7 @@ use self::Reason::{
 /// The reasons of `docs/guides/delivery.md` for which a message may be given up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reason {
-    /// Its sender or subscriber has set an expiry or ended a session, or is told of the rejection.
+    /// A client set an expiry, ended its session, or received a rejection for the message.
     SenderSaidSo,
     /// A key or a command of the operator.
     OperatorSaidSo,
