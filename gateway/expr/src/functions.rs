@@ -13,6 +13,7 @@ use cel::common::types::{
 use cel::common::value::{CowVal, StaticVal, Val};
 use cel::{DeclarationError, Env, ExecutionError, Value, extensions};
 use regex::{Regex, RegexBuilder};
+use weida_engine::message::json;
 
 use crate::error::{CompileProblem, shorten};
 use crate::library::{double, integer};
@@ -26,6 +27,9 @@ pub(crate) const SEARCH: &str = "@search";
 /// `@repeat(range, steps)` spends `steps` per element of `range`. It returns a list as it is, and
 /// the keys of a map in order.
 pub(crate) const REPEAT: &str = "@repeat";
+/// `@numeral(value, 0)` prepares a conversion to a number. It returns text without what
+/// [`json::text`] ignores, and any other value as it is.
+pub(crate) const NUMERAL: &str = "@numeral";
 /// `@matches(text, pattern)` is `matches` with a compiled [`Pattern`].
 pub(crate) const MATCHES: &str = "@matches";
 
@@ -62,10 +66,11 @@ fn environment() -> Result<Env, DeclarationError> {
     env.add_extension(library::extension)?;
     env.add_extension(order::extension)?;
     env.add_extension(time::extension)?;
-    let inserted: [(&str, Function); 4] = [
+    let inserted: [(&str, Function); 5] = [
         (CHARGE, charge),
         (SEARCH, search),
         (REPEAT, repeat),
+        (NUMERAL, numeral),
         (MATCHES, matches),
     ];
     let replacements = ARITHMETIC.map(|(_, name, function)| (name, function));
@@ -235,6 +240,16 @@ fn matches<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
         (Some(text), Some(pattern)) => Ok(CowVal::owned(CelBool::from(pattern.0.is_match(text)))),
         _ => Err(wrong_types("matches", &args[..1])),
     }
+}
+
+fn numeral<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    if let Some(text) = args[0].downcast_ref::<CelString<'_>>()
+        && let Some(trimmed) = json::text(text.as_bytes())
+        && trimmed.len() < text.len()
+    {
+        return Ok(CowVal::owned(CelString::from(trimmed.to_owned())));
+    }
+    Ok(args.swap_remove(0))
 }
 
 /// Runs `evaluate` with a new step limit. Returns `None` if it exceeded the limit.

@@ -143,6 +143,8 @@ impl<'a> Rewriter<'a> {
         let mut summary = Summary::leaf(size);
         let is_selection = selected_from(&tree.expr).is_some();
         let is_search = matches!(&tree.expr, Expr::Call(call) if call.func_name == operators::IN);
+        let reads_number = matches!(&tree.expr, Expr::Call(call)
+            if ["double", "int", "uint"].contains(&call.func_name.as_str()));
         for (index, child) in children(&mut tree.expr).into_iter().enumerate() {
             let operand = match (index, borrowed_variable(child)) {
                 // A selection costs only what it finds. A table's size is the operator's choice.
@@ -158,6 +160,9 @@ impl<'a> Rewriter<'a> {
             summary = summary.and(operand);
             if let Some(factor) = metered {
                 wrap(child, functions::CHARGE, factor);
+            }
+            if reads_number && !matches!(child.expr, Expr::Literal(_)) {
+                wrap(child, functions::NUMERAL, 0);
             }
         }
         Ok(summary)

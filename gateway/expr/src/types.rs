@@ -15,7 +15,7 @@ use cel::common::value::Val;
 use cel::{Context, ExecutionError, IdedExpr};
 
 use crate::error::{CompileProblem, EvalProblem};
-use crate::functions::{CHARGE, ENV, MATCHES, REPEAT, SEARCH};
+use crate::functions::{CHARGE, ENV, MATCHES, NUMERAL, REPEAT, SEARCH};
 use crate::interpreter::interpret;
 use crate::order::{GREATEST, LEAST, SORT_BY};
 use crate::{REQUEST_PREFIX, time};
@@ -182,7 +182,7 @@ fn element(collection: &IdedExpr, types: Types) -> Types {
 fn check_call(tree: &IdedExpr, call: &CallExpr) -> Checked {
     let name = call.func_name.as_str();
     match (name, call.args.as_slice()) {
-        (CHARGE | SEARCH | REPEAT, [operand, _]) => return check(operand),
+        (CHARGE | SEARCH | REPEAT | NUMERAL, [operand, _]) => return check(operand),
         (MATCHES, [text, _]) => return expect(text, Types::STRING).map(|_| Types::BOOL),
         (operators::OPT_SELECT, [operand, _]) => {
             return check_field(tree, operand).map(|_| Types::OPTIONAL);

@@ -1,12 +1,18 @@
 //! The deviations from RFC 8259 that the JSON of devices has.
 
-/// Returns `payload` as text, or `None` if it is not UTF-8.
+/// Returns the text of a payload that is read as JSON or as a number, or `None` if it is not UTF-8.
 ///
 /// Windows programs often write a byte order mark, which a parser may ignore (RFC 8259 §8.1).
+/// Firmware in C often sends a line break, or the zero bytes that end its string or fill its buffer.
+///
+/// ```
+/// assert_eq!(weida_engine::message::json::text(b"21.5\r\n\0\0"), Some("21.5"));
+/// ```
 #[must_use]
 pub fn text(payload: &[u8]) -> Option<&str> {
     let text = str::from_utf8(payload).ok()?;
-    Some(text.strip_prefix('\u{feff}').unwrap_or(text))
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    Some(text.trim_end_matches(['\0', '\r', '\n']))
 }
 
 /// Returns whether `payload` is JSON, with the deviations that this module accepts.
