@@ -122,6 +122,7 @@ impl Adapter for HttpBroker {
                 "a status code does not say what the server has done with a message",
             ),
             attempt_timeout: UNRESPONSIVE_AFTER,
+            max_in_flight: sink.max_in_flight(),
             texts: SinkTexts::until_connected("the server was not reached yet"),
             ..SinkCaps::new(&PATHS)
         }

@@ -30,6 +30,15 @@ use crate::codec::query::{Query, is_encoded, parameter};
 /// How long requests use a secret before its file is read again.
 const SECRET_MAX_AGE: Duration = Duration::from_secs(1);
 
+/// The default of `batch.max_messages`.
+const BATCH_MESSAGES: usize = 100;
+/// The idempotency keys of this many messages fit into the 8 KiB that servers allow for headers.
+const MAX_LISTED_MESSAGES: usize = 200;
+/// The defaults of `batch.max_messages` and `max_in_flight` for line protocol. InfluxDB 3 answers a
+/// write at the next flush of its log, once a second, so they limit the points per second.
+const INFLUX_BATCH_MESSAGES: usize = 5000;
+const INFLUX_IN_FLIGHT: usize = 8192;
+
 /// Selects the result of a message in the batch format `elasticsearch`. The ID of a document is its
 /// idempotency key, so a conflict means that an earlier attempt has stored it.
 const BULK_ITEM: &str = r#"response.items[index].create.status == 409 ? {"status": 200}
@@ -138,10 +147,9 @@ pub(crate) enum Method {
 pub(crate) struct BatchConfig {
     /// How the payloads are joined.
     pub(crate) format: BatchFormat,
-    /// The most messages in a request.
-    // The idempotency keys of 200 messages fit into the 8 KiB that servers allow for headers.
-    #[default(Count::new(100))]
-    pub(crate) max_messages: Count<1, 200>,
+    /// The most messages in a request. The default is 5000 for `influx`. For other formats it is
+    /// 100, and the limit is 200.
+    max_messages: Option<Count<1, 65_536>>,
     /// The largest body. A larger message is sent alone.
     #[default(Size::new(MIB))]
     pub(crate) max_bytes: Size<KIB, { 256 * MIB }>,
@@ -156,6 +164,16 @@ pub(crate) struct BatchConfig {
     /// For `influx`, the template of the point's time in RFC 3339 or Unix seconds, such as
     /// `"{json.time}"`. The default is the message's own time, or else that of its arrival.
     pub(crate) time: Option<String>,
+}
+
+impl BatchConfig {
+    pub(crate) fn max_messages(&self) -> usize {
+        match self.max_messages {
+            Some(count) => count.get(),
+            None if self.format == BatchFormat::Influx => INFLUX_BATCH_MESSAGES,
+            None => BATCH_MESSAGES,
+        }
+    }
 }
 
 /// How the payloads of a batch are joined.
@@ -299,6 +317,11 @@ impl SinkConfig {
         self.batch.as_ref().map(|batch| batch.format)
     }
 
+    /// Returns the default of the route's `max_in_flight`, if the format needs one of its own.
+    pub(crate) fn max_in_flight(&self) -> Option<usize> {
+        (self.format() == Some(BatchFormat::Influx)).then_some(INFLUX_IN_FLIGHT)
+    }
+
     /// Returns the query of the broker's URL followed by that of `path`, without `?`.
     pub(crate) fn query(&self, of_broker: &str) -> String {
         let (_, own) = self.path_and_query().unwrap_or_default();
@@ -423,6 +446,12 @@ impl SinkConfig {
     ) {
         let keys = ["batch.measurement", "batch.tags", "batch.time"];
         section.reject(&keys, "a batch whose `format` is not \"influx\"", out);
+        if self.batch.as_ref().map_or(0, BatchConfig::max_messages) > MAX_LISTED_MESSAGES {
+            report!(out, error "E007" at section.value("batch.max_messages"),
+                "a batch of this format has at most {MAX_LISTED_MESSAGES} messages, because a \
+                 header lists their keys";
+                help: "set `max_messages = {MAX_LISTED_MESSAGES}`");
+        }
         let (path, _) = self.path_and_query().unwrap_or_else(|| resource(broker));
         let query = self.query(resource(broker).1);
         let names_database = ["db", "bucket"]

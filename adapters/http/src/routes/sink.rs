@@ -15,6 +15,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 use weida_engine::engine::{CallLimit, Ordering, RouteSettings, SendMode};
 use weida_engine::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
@@ -161,6 +162,7 @@ impl RouteSink {
             in_flight: link.status.broker().in_flight().clone(),
             is_ordered: self.outbox.is_ordered,
             calls: Arc::clone(&self.calls),
+            connections: Semaphore::new(max_requests),
         };
         let route = &sender.encoder.route;
         self.handle.set_state(ConnectionState::Connected);

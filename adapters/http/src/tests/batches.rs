@@ -23,6 +23,18 @@ async fn batch_is_sent_when_it_is_full_or_due() {
 }
 
 #[tokio::test]
+async fn batch_leaves_out_the_zero_bytes_after_json() {
+    for (batch, body) in [("{}", "[{},1]"), ("{ format = 'lines' }", "{}\n1\n")] {
+        let mut hook = Webhook::start(&format!("batch = {batch}")).await;
+        hook.send("t", &["{}\0", "1\r\n\0\0"]).await;
+        hook.expect(body).await;
+    }
+    let mut hook = Webhook::start("").await;
+    hook.send("t", &["{}\0"]).await;
+    hook.expect("{}\0").await;
+}
+
+#[tokio::test]
 async fn paused_route_does_not_send_its_open_batch() {
     let mut hook = Webhook::start("batch = { max_delay = '1m' }").await;
     hook.send("t", &["1", "2"]).await;

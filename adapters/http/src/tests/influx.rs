@@ -2,9 +2,10 @@ use std::collections::HashSet;
 
 use proptest::prelude::*;
 use weida_engine::{Adapter as _, DropCause, Envelope, Route, Template};
+use weida_testkit::eventually;
 
 use super::server::{Webhook, message};
-use super::{TOPICS, component, route_end, sink_caps};
+use super::{TIMEOUT, TOPICS, component, route_end, sink_caps};
 use crate::adapter::HttpBroker;
 use crate::codec::line_protocol;
 
@@ -51,6 +52,8 @@ fn json_and_bare_values_become_fields() {
         (r#"{"a b,c=\"d\\":"\"x\\\n"}"#, r#"a\ b\,c\=\"d_="\"x\\\n""#),
         (r#"{"a":NaN,"b":"NaN","c":-inf,"d":1}"#, r#"b="NaN",d=1"#),
         ("21\n", "value=21"),
+        ("21\r\n\0", "value=21"),
+        ("{\"a\":1}\0\0", "a=1"),
         ("+.5", "value=0.5"),
         ("[1,null,3]", "value_0=1,value_2=3"),
         ("ON", r#"text="ON",text_bool=true"#),
@@ -102,6 +105,7 @@ fn line_protocol_is_validated_and_stamped() {
     let encode = encoder("");
     for (payload, expected) in [
         ("m v=1\n", "m v=1 7"),
+        ("m v=1\0", "m v=1 7"),
         (
             r#"m,t=a\ b v="a \" 1",i=-1i"#,
             r#"m,t=a\ b v="a \" 1",i=-1i 7"#,
@@ -198,6 +202,7 @@ fn check_suggests_the_format_and_rejects_its_mistakes() {
             "batch.measurement",
         ),
         ("method = 'GET'\nbatch = {}", "no body"),
+        ("batch.max_messages = 201", "at most 200"),
     ] {
         let report = sink_caps(&spec, keys).1.to_text(false);
         assert!(report.contains(expected), "{keys}: {report}");
@@ -220,6 +225,79 @@ async fn batch_has_the_valid_points_and_a_dead_letter_is_the_original() {
     request.respond("204");
     let expected = [(payloads[1].to_owned(), DropCause::BadPayload)];
     assert_eq!(hook.dead_letters(1).await, expected);
+}
+
+#[tokio::test]
+async fn thousands_of_points_share_a_request_and_keep_their_order() {
+    let mut hook = Webhook::start(INFLUX).await;
+    hook.send("t", &["m v=0 1"]).await;
+    let slow = hook.expect("m v=0 1\n").await;
+    let lines = Vec::from_iter((1..3000).map(|number| format!("m v={number} 1\n")));
+    hook.send_all(lines.iter().map(|line| message("t", line)))
+        .await;
+    let route = hook.table.route("r");
+    assert!(eventually(|| route.counters().in_flight == 3000, TIMEOUT).await);
+    // The next request must not overtake this one.
+    hook.assert_silent().await;
+    slow.respond("204");
+    let request = hook.expect(&lines.concat()).await;
+    assert_eq!(request.get("weida-idempotency-keys"), None);
+}
+
+#[tokio::test]
+async fn invalid_points_are_found_concurrently_and_the_rest_is_written_in_order() {
+    let mut hook = Webhook::start(&format!(
+        "{INFLUX}batch.max_delay = '1m'\nbatch.max_messages = 8"
+    ))
+    .await;
+    let mut lines = Vec::from_iter((0..8).map(|number| format!("m v={number} 1\n")));
+    lines[5] = "m v=true 1\n".to_owned();
+    let topics = ["a", "b"].into_iter().cycle();
+    hook.send_all(topics.zip(&lines).map(|(topic, line)| message(topic, line)))
+        .await;
+    // The whole batch, each topic, and each message of the second topic.
+    for count in [1, 2, 4] {
+        let mut requests = Vec::new();
+        for _ in 0..count {
+            requests.push(hook.next().await);
+        }
+        for request in requests {
+            let is_invalid = request.body.contains("true");
+            request.respond(if is_invalid { "400" } else { "204" });
+        }
+    }
+    let invalid = lines.remove(5);
+    hook.expect(&lines.concat()).await.respond("204");
+    let letters = hook.dead_letters(1).await;
+    assert_eq!(
+        Vec::from_iter(letters.iter().map(|(text, _)| text)),
+        [&invalid]
+    );
+    let route = hook.table.route("r");
+    assert!(eventually(|| route.counters().delivered == 7, TIMEOUT).await);
+}
+
+#[tokio::test]
+async fn outage_during_the_search_for_invalid_points_costs_no_message() {
+    let mut hook = Webhook::start(&format!(
+        "{INFLUX}batch.max_delay = '1m'\nbatch.max_messages = 2"
+    ))
+    .await;
+    hook.send("t", &["m v=1 1", "m v=2 1"]).await;
+    hook.next().await.respond("400");
+    for request in [hook.next().await, hook.next().await] {
+        let is_first = request.body == "m v=1 1\n";
+        request.respond(if is_first { "503" } else { "204" });
+    }
+    let route = hook.table.route("r");
+    route.flush();
+    let mut written = String::new();
+    while written != "m v=1 1\nm v=2 1\n" {
+        let request = hook.next().await;
+        written += &request.body;
+        request.respond("204");
+    }
+    assert!(eventually(|| route.counters().delivered == 2, TIMEOUT).await);
 }
 
 #[tokio::test]

@@ -60,6 +60,13 @@ impl RouteDraft {
         configured.map_or(self.sink.attempt_timeout, |timeout| timeout.get())
     }
 
+    fn max_in_flight(&self) -> usize {
+        match self.sink.max_in_flight {
+            Some(default) if !self.section.has("max_in_flight") => default,
+            Some(_) | None => self.options.max_in_flight.get(),
+        }
+    }
+
     /// Returns whether the route calls a service for each tick.
     fn polls(&self) -> bool {
         let makes_calls = self.sends_requests || self.sink.replies == Replies::ToMessages;
@@ -119,9 +126,9 @@ impl RouteDraft {
             max_message_bytes: route.max_message_bytes,
             max_read_bytes: route.max_message_bytes,
             max_in_flight: if route.is_request {
-                options.max_in_flight.get().min(MAX_PENDING_REPLIES)
+                self.max_in_flight().min(MAX_PENDING_REPLIES)
             } else {
-                options.max_in_flight.get()
+                self.max_in_flight()
             },
             overflow: self.overflow(),
             spool: one_way.spool_plan(route.ack_on),

@@ -89,7 +89,8 @@ pub struct RouteOptions {
     /// confirmations it is `sent`.
     pub ack_on: Option<AckOn>,
     /// Maximum number of messages that are sent to the destination and not yet acknowledged. For
-    /// requests, a value above 4096 counts as 4096.
+    /// requests, a value above 4096 counts as 4096. With `to.batch.format = "influx"`, the default
+    /// is 8192.
     #[default(Count::new(256))]
     pub max_in_flight: Count<1, 65_536>,
     /// The handling of retained messages.

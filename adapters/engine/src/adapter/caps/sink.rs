@@ -52,6 +52,8 @@ pub struct SinkCaps {
     pub unroutable: Unroutable,
     /// The default of the route's `attempt_timeout` key.
     pub attempt_timeout: Duration,
+    /// The default of the route's `max_in_flight` key, if the usual one does not suit the sink.
+    pub max_in_flight: Option<usize>,
     /// How the sink keeps the order of a key.
     pub order: SinkOrder,
     /// Whether the destination receives the [identity headers](crate::message::identity) of each
@@ -194,6 +196,7 @@ impl SinkCaps {
             replies: Replies::ToRequests,
             unroutable: Unroutable::Retry,
             attempt_timeout: Duration::from_secs(2),
+            max_in_flight: None,
             order: SinkOrder::Pipelined,
             names_senders: Support::Yes,
             rejects_cycles: false,

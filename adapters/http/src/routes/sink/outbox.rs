@@ -29,16 +29,41 @@ pub(super) enum NextRequest {
     None,
 }
 
+/// The messages for the next request. It is kept while that fills up, so that an arrival does not
+/// cost a pass over thousands of earlier messages.
+#[derive(Debug, Default)]
+struct Selection {
+    /// How many messages of the queue were examined.
+    examined: usize,
+    /// The positions of the selected ones.
+    positions: Vec<usize>,
+    /// Their size, with a separator after each.
+    bytes: usize,
+    is_full: bool,
+    /// The keys of which a message was skipped for its target.
+    skipped: FxHashSet<u64>,
+    /// Whether the caller has held a message back. It may decide otherwise the next time.
+    is_provisional: bool,
+}
+
+impl Selection {
+    fn clear(&mut self) {
+        self.examined = 0;
+        self.positions.clear();
+        self.bytes = 0;
+        self.is_full = false;
+        self.skipped.clear();
+        self.is_provisional = false;
+    }
+}
+
 /// The messages that the sink has received and not yet sent.
 #[derive(Debug)]
 pub(super) struct Outbox {
     queue: VecDeque<(Delivery, Uri)>,
     /// The keys of the requests in flight. Empty unless `is_ordered`.
     busy: FxHashSet<u64>,
-    /// The keys of which `pop` has skipped a message.
-    skipped: FxHashSet<u64>,
-    /// The positions in `queue` that `pop` has selected.
-    selected: Vec<usize>,
+    next: Selection,
     pub(super) is_ordered: bool,
     /// Whether a batch is due at once.
     pub(super) is_flushing: bool,
@@ -52,11 +77,10 @@ impl Outbox {
         Self {
             queue: VecDeque::new(),
             busy: FxHashSet::default(),
-            skipped: FxHashSet::default(),
-            selected: Vec::new(),
+            next: Selection::default(),
             is_ordered,
             is_flushing: false,
-            max_messages: batch.map_or(1, |batch| batch.max_messages.get()),
+            max_messages: batch.map_or(1, |batch| batch.max_messages()),
             max_bytes: batch.map_or(usize::MAX, |batch| batch.max_bytes.get()),
             max_delay: batch.map_or(Duration::ZERO, |batch| batch.max_delay.get()),
         }
@@ -77,51 +101,75 @@ impl Outbox {
         may_send: impl Fn(&Delivery) -> bool,
         now: Instant,
     ) -> NextRequest {
-        self.skipped.clear();
-        self.selected.clear();
-        // One byte for each separator, and one for the end of an array.
-        let mut bytes = 1;
-        let mut is_full = false;
-        for (index, (delivery, target)) in self.queue.iter().enumerate() {
-            let is_behind =
-                self.busy.contains(&delivery.key) || self.skipped.contains(&delivery.key);
-            if is_behind || !may_send(delivery) {
-                continue;
-            }
-            let first = self.selected.first().map(|first| &self.queue[*first].1);
-            if first.is_some_and(|first| first != target) {
-                self.skipped.extend(self.is_ordered.then_some(delivery.key));
-                continue;
-            }
-            bytes += delivery.envelope.payload.len() + 1;
-            if first.is_none() || bytes <= self.max_bytes {
-                self.selected.push(index);
-            }
-            is_full = bytes >= self.max_bytes || self.selected.len() == self.max_messages;
-            if is_full {
-                break;
-            }
+        let is_held_back = self.oldest().is_some_and(|(oldest, _)| !may_send(oldest));
+        if self.next.is_provisional || is_held_back {
+            self.next.clear();
         }
-        let Some((oldest, target)) = self.selected.first().map(|first| &self.queue[*first]) else {
+        self.select(may_send);
+        let Some((oldest, target)) = self.oldest() else {
             return NextRequest::None;
         };
         let due = oldest.envelope.received_at + self.max_delay;
-        if !is_full && !self.is_flushing && now < due {
+        if !self.next.is_full && !self.is_flushing && now < due {
             return NextRequest::At(due);
         }
         let target = target.clone();
-        let mut messages = Vec::with_capacity(self.selected.len());
-        for (removed, index) in self.selected.iter().enumerate() {
-            messages.extend(
-                self.queue
-                    .remove(index - removed)
-                    .map(|(delivery, _)| delivery),
-            );
-        }
+        let messages = self.take_selected();
         if self.is_ordered {
             self.busy.extend(messages.iter().map(|message| message.key));
         }
         NextRequest::Ready(Batch { target, messages })
+    }
+
+    /// Returns the first selected message.
+    fn oldest(&self) -> Option<&(Delivery, Uri)> {
+        self.queue.get(*self.next.positions.first()?)
+    }
+
+    /// Examines further messages, until the next request is full.
+    fn select(&mut self, may_send: impl Fn(&Delivery) -> bool) {
+        let next = &mut self.next;
+        while !next.is_full
+            && let Some((delivery, target)) = self.queue.get(next.examined)
+        {
+            let position = next.examined;
+            next.examined += 1;
+            if self.busy.contains(&delivery.key) || next.skipped.contains(&delivery.key) {
+                continue;
+            }
+            if !may_send(delivery) {
+                next.is_provisional = true;
+                continue;
+            }
+            let first = next.positions.first().map(|first| &self.queue[*first].1);
+            if first.is_some_and(|first| first != target) {
+                next.skipped.extend(self.is_ordered.then_some(delivery.key));
+                continue;
+            }
+            next.bytes += delivery.envelope.payload.len() + 1;
+            // An array has one more byte at its end.
+            let body_bytes = next.bytes + 1;
+            if first.is_none() || body_bytes <= self.max_bytes {
+                next.positions.push(position);
+            }
+            next.is_full =
+                body_bytes >= self.max_bytes || next.positions.len() == self.max_messages;
+        }
+    }
+
+    fn take_selected(&mut self) -> Vec<Delivery> {
+        let mut messages = Vec::with_capacity(self.next.positions.len());
+        let mut passed = Vec::new();
+        for position in &self.next.positions {
+            let gap = position - messages.len() - passed.len();
+            passed.extend(self.queue.drain(..gap));
+            messages.extend(self.queue.pop_front().map(|(delivery, _)| delivery));
+        }
+        for entry in passed.into_iter().rev() {
+            self.queue.push_front(entry);
+        }
+        self.next.clear();
+        messages
     }
 
     /// Records that a request has ended. Removes and returns the later messages of the keys that
@@ -135,6 +183,7 @@ impl Outbox {
         if !self.is_ordered {
             return returned;
         }
+        self.next.clear();
         for message in batch {
             self.busy.remove(&message.key);
         }
@@ -150,6 +199,7 @@ impl Outbox {
 
     /// Removes all messages that have not been sent.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = DeliveryId> {
+        self.next.clear();
         self.queue.drain(..).map(|(delivery, _)| delivery.id)
     }
 }

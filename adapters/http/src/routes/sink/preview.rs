@@ -11,7 +11,7 @@ use weida_engine::{Envelope, NameRejected, Route};
 use weida_net::split_url;
 
 use super::request::{
-    EncodeError, batch_content_type, check_payload, encode_path, http_method, message_content_type,
+    EncodeError, batch_content, batch_content_type, encode_path, http_method, message_content_type,
 };
 use crate::codec::query::MaskedQuery;
 use crate::config::broker::{BatchFormat, BrokerOptions, SinkConfig};
@@ -103,7 +103,7 @@ impl SinkPreview for RequestPreview {
             cause: error.cause(),
             reason: error.to_string(),
         };
-        check_payload(self.format, &envelope.payload).map_err(rejected)?;
+        batch_content(self.format, &envelope.payload).map_err(rejected)?;
         let line = self.request_line(route, envelope, &preview.name);
         preview.request = Some(line.map_err(rejected)?);
         if let Some(query) = &self.own_query {

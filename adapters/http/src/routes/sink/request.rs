@@ -14,6 +14,7 @@ use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::EXPIRY;
 use weida_engine::message::fields::canonical_name;
 use weida_engine::message::identity::{Spelling, identity_headers};
+use weida_engine::message::json;
 use weida_engine::{
     Delivery, DropCause, Envelope, NameRejected, ReservedNames, Route, TopicSyntax,
 };
@@ -47,18 +48,27 @@ pub(crate) enum EncodeError {
     TooLong,
     #[error(transparent)]
     Headers(#[from] TooManyHeaders),
-    #[error("the payload is not JSON, so it cannot be part of a JSON array")]
-    NotJson,
-    #[error("the payload is not JSON, so it cannot be a document")]
-    NotDocument,
+    #[error("the payload is not JSON, so it cannot be part of a JSON array: {0}")]
+    NotJson(NotJson),
+    #[error("the payload is not JSON, so it cannot be a document: {0}")]
+    NotDocument(NotJson),
     #[error("the payload has several lines, so it cannot be part of a batch of lines")]
     SeveralLines,
+}
+
+/// The reason why a payload is not JSON.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NotJson {
+    #[error("it is not UTF-8")]
+    Encoding,
+    #[error(transparent)]
+    Syntax(#[from] serde_json::Error),
 }
 
 impl EncodeError {
     pub(crate) const fn remedy(&self) -> Option<&'static str> {
         match self {
-            Self::NotJson | Self::NotDocument => Some(weida_engine::remedy::SEND_JSON),
+            Self::NotJson(_) | Self::NotDocument(_) => Some(weida_engine::remedy::SEND_JSON),
             _ => None,
         }
     }
@@ -69,7 +79,7 @@ impl EncodeError {
             Self::DotSegment => DropCause::BadName,
             Self::TooLong => DropCause::NameTooLong,
             Self::Headers(_) => DropCause::HeadersTooLarge,
-            Self::NotJson | Self::NotDocument | Self::SeveralLines => DropCause::BadPayload,
+            Self::NotJson(_) | Self::NotDocument(_) | Self::SeveralLines => DropCause::BadPayload,
         }
     }
 }
@@ -101,8 +111,11 @@ fn join_target(mut path: String, query: &str) -> Result<Uri, EncodeError> {
     path.try_into().map_err(|_| EncodeError::TooLong)
 }
 
-fn is_json(payload: &[u8]) -> bool {
-    str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
+/// Returns the JSON in `payload`. It must be standard, because the server parses it.
+fn json_of(payload: &[u8]) -> Result<&[u8], NotJson> {
+    let text = json::text(payload).ok_or(NotJson::Encoding)?;
+    serde_json::from_str::<IgnoredAny>(text)?;
+    Ok(text.as_bytes())
 }
 
 const fn is_line_break(byte: &u8) -> bool {
@@ -123,19 +136,25 @@ pub(super) const fn http_method(method: Method) -> http::Method {
     }
 }
 
-/// Checks that a batch of this format can hold `payload`.
-pub(super) fn check_payload(
+/// Returns the part of `payload` that a batch of this format takes, if it can hold it.
+pub(super) fn batch_content(
     format: Option<BatchFormat>,
     payload: &[u8],
-) -> Result<(), EncodeError> {
-    let payload = without_final_line_break(payload);
+) -> Result<&[u8], EncodeError> {
     match format {
-        Some(BatchFormat::JsonArray) if !is_json(payload) => Err(EncodeError::NotJson),
-        Some(BatchFormat::Lines) if payload.iter().any(is_line_break) && !is_json(payload) => {
-            Err(EncodeError::SeveralLines)
+        Some(BatchFormat::JsonArray) => json_of(payload).map_err(EncodeError::NotJson),
+        Some(BatchFormat::Elasticsearch) => json_of(payload).map_err(EncodeError::NotDocument),
+        Some(BatchFormat::Lines) => {
+            let line = without_final_line_break(payload);
+            if line.iter().any(is_line_break) {
+                json_of(line).map_err(|_| EncodeError::SeveralLines)
+            } else if line.ends_with(b"\0") {
+                Ok(json_of(line).unwrap_or(line))
+            } else {
+                Ok(line)
+            }
         }
-        Some(BatchFormat::Elasticsearch) if !is_json(payload) => Err(EncodeError::NotDocument),
-        Some(_) | None => Ok(()),
+        Some(BatchFormat::Influx) | None => Ok(payload),
     }
 }
 
@@ -207,16 +226,24 @@ impl RequestEncoder {
     /// Validates a message, converts its payload to the batch format, and returns its path and
     /// query. Returns `None` if the message has nothing to send.
     pub(crate) fn prepare(&self, envelope: &mut Arc<Envelope>) -> Result<Option<Uri>, EncodeError> {
-        check_payload(self.format, &envelope.payload)?;
+        let content = batch_content(self.format, &envelope.payload)?;
         let target = self.target(envelope)?;
-        if let Some(influx) = &self.influx {
-            let Some(lines) = influx.encode(&self.route, envelope)? else {
-                return Ok(None);
-            };
-            // This changes a copy. The route keeps the message for retries and dead letters.
-            Arc::make_mut(envelope).payload = lines;
-        }
+        let payload = match &self.influx {
+            Some(influx) => influx.encode(&self.route, envelope)?,
+            None if content.len() == envelope.payload.len() => return Ok(Some(target)),
+            None => Some(envelope.payload.slice_ref(content)),
+        };
+        let Some(payload) = payload else {
+            return Ok(None);
+        };
+        // This changes a copy. The route keeps the message for retries and dead letters.
+        Arc::make_mut(envelope).payload = payload;
         Ok(Some(target))
+    }
+
+    /// Returns whether the route writes line protocol.
+    pub(crate) const fn writes_points(&self) -> bool {
+        self.influx.is_some()
     }
 
     fn target(&self, envelope: &Envelope) -> Result<Uri, EncodeError> {
@@ -328,7 +355,7 @@ impl RequestEncoder {
             if format == BatchFormat::Elasticsearch {
                 body.extend([br#"{"create":{"_id":""#.as_slice(), &key, b"\"}}\n"].concat());
             }
-            let payload = without_final_line_break(&envelope.payload);
+            let payload = &envelope.payload;
             match format {
                 BatchFormat::JsonArray => {
                     body.push(if is_first { b'[' } else { b',' });
@@ -348,7 +375,10 @@ impl RequestEncoder {
         body.extend((format == BatchFormat::JsonArray).then_some(b']'));
         fields.insert(CONTENT_TYPE, batch_content_type(format));
         fields.insert(IDEMPOTENCY_KEY, ascii(&hex(Sha256::new_with_prefix(&keys))));
-        fields.insert(MESSAGE_KEYS, ascii(&keys));
+        // A repeated point replaces itself, and the keys of thousands would not fit into a header.
+        if format != BatchFormat::Influx {
+            fields.insert(MESSAGE_KEYS, ascii(&keys));
+        }
         body.into()
     }
 

@@ -1,11 +1,14 @@
 //! Sends the messages of one request, and reports their outcomes to the route.
 
+mod invalid_points;
+
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use http::{StatusCode, Uri};
 use parking_lot::Mutex;
 use rustc_hash::FxHashSet;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use weida_engine::engine::{CallLimit, CallResult, OpenCall};
 use weida_engine::message::cloud_events::Binding;
@@ -139,6 +142,8 @@ pub(super) struct Sender {
     pub(super) in_flight: Gauge,
     pub(super) is_ordered: bool,
     pub(super) calls: Arc<Mutex<CallLimit>>,
+    /// One permit for each of `max_connections`, because a batch can have several open requests.
+    pub(super) connections: Semaphore,
 }
 
 impl Sender {
@@ -178,6 +183,7 @@ impl Sender {
         let mut retries = Retries::default();
         // A stack of the parts that have yet to be sent.
         let mut parts = vec![messages.clone()];
+        let mut may_search = self.encoder.writes_points();
         while let Some(mut part) = parts.pop() {
             retries.hold_back(&mut part, self.is_ordered);
             part.retain(|message| !self.completer.end_if_unwanted(message));
@@ -185,9 +191,16 @@ impl Sender {
                 continue;
             }
             let call = first_call.take().or_else(|| self.start_call(&part));
-            let mut result = self.attempt(&target, &part).await;
-            if let Some(call) = call {
-                self.end_call(call, result.as_mut().err());
+            let mut result = self.call(&target, &part, call).await;
+            if may_search && part.len() > 1 && is_rejected(&result) {
+                may_search = false;
+                match Box::pin(self.remove_invalid_points(&target, &mut part)).await {
+                    Ok(()) => {
+                        parts.push(part);
+                        continue;
+                    }
+                    Err(outage) => result = Err(outage),
+                }
             }
             match result {
                 Ok(Answer::All(outcome)) => {
@@ -222,6 +235,21 @@ impl Sender {
             failed_keys: retries.keys,
             failure: retries.last_failure,
         }
+    }
+
+    /// Sends one request when a connection is free, and ends its `call`.
+    async fn call(
+        &self,
+        target: &Uri,
+        messages: &[Delivery],
+        call: Option<OpenCall>,
+    ) -> Result<Answer, Box<Failure>> {
+        let _connection = self.connections.acquire().await;
+        let mut result = self.attempt(target, messages).await;
+        if let Some(call) = call {
+            self.end_call(call, result.as_mut().err());
+        }
+        result
     }
 
     /// Handles a response that has an outcome for each message.
@@ -452,6 +480,11 @@ impl Sender {
         }
         failure
     }
+}
+
+/// Returns whether the server has found the content of a request invalid.
+fn is_rejected(result: &Result<Answer, Box<Failure>>) -> bool {
+    matches!(result, Err(failure) if matches!(failure.outcome, Outcome::Refused(Refusal::Rejected)))
 }
 
 /// Decompresses the body of a response that continues as a message, up to `limit` bytes.
