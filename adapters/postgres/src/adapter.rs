@@ -54,7 +54,7 @@ impl BrokerClient<PostgresAdapter> for PostgresClient {
         };
         if let Some(end) = spec.sinks.first() {
             let route = &end.spec.route;
-            let writer = Writer::new(cx.sink(&route.id)?, end, &cx.shared());
+            let writer = Writer::new(cx.sink(&route.id)?, end, cx);
             let mut routes = self.routes.lock();
             routes.retain(|(_, omissions)| omissions.strong_count() > 0);
             routes.push((route.name.clone(), Arc::downgrade(&writer.omissions)));

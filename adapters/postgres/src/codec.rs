@@ -6,4 +6,5 @@ pub(crate) mod statement;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;
+mod time_text;
 pub(crate) mod value;

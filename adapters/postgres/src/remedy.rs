@@ -6,7 +6,9 @@ use crate::config::SinkConfig;
 pub(crate) const KEEP_DIFFERING_ROWS: &str = "To update the stored row, set `to.key` and replay \
     the dead letter. To store both, add the column that tells them apart to the unique index.";
 pub(crate) const RESTORE_COLUMN: &str = "Restore the column. To continue without the field, or \
-    after changing the route, run `weida-gateway reload`. A restart also ends the wait.";
+    after changing the route, run `weida-gateway reload`.";
+pub(crate) const READ_TIME: &str =
+    "Convert the text with `timestamp(text, format, zone)` in `to.columns`.";
 
 /// Returns what an operator can do about a `mismatch` of the table with the quoted name `table`.
 pub(crate) fn for_mismatch(mismatch: &Mismatch, table: &str, config: &SinkConfig) -> String {
@@ -16,6 +18,7 @@ pub(crate) fn for_mismatch(mismatch: &Mismatch, table: &str, config: &SinkConfig
             "correct the name, or run: ALTER TABLE {table} ADD {};",
             definition(name, config)
         ),
+        Mismatch::SameColumn(_) => "give the columns shorter names".to_owned(),
         Mismatch::Generated(_) => "remove it from `to.columns` and `to.key`".to_owned(),
         Mismatch::SerialKey(_) => "fill it in `to.columns`, or choose another key".to_owned(),
         Mismatch::NoIndex(columns) => format!("CREATE UNIQUE INDEX ON {table} ({columns});"),
@@ -28,7 +31,7 @@ fn create_table(table: &str, config: &SinkConfig) -> String {
     if parts.is_empty() {
         advice = "add a column for each JSON field to keep";
         parts.extend(config.key.iter().map(|name| definition(name, config)));
-        parts.push("created_at timestamptz DEFAULT now()".to_owned());
+        parts.push("created_at timestamptz DEFAULT clock_timestamp()".to_owned());
     }
     if !config.key.is_empty() {
         parts.push(format!("PRIMARY KEY ({})", quote_all(&config.key, ", ")));

@@ -56,7 +56,7 @@ pub use functions::steps_on_thread;
 pub use interpreter::THREAD_STACK_BYTES;
 pub use lookup::Lookup;
 pub use memory::set_memory_limit;
-pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
+pub use pipeline::{ArrivalStamps, Changes, Expressions, Pipeline, Step, Verdict};
 pub use protobuf::{DescriptorError, MessageType};
 pub use reply::ReplyTransform;
 pub use response::OutcomeExpression;

@@ -11,6 +11,7 @@ use weida_engine::{
     ColumnEvaluator, ColumnValue, Envelope, Headers, HeadersError, NameEvaluator, NameRejected,
 };
 
+pub use self::arrival::ArrivalStamps;
 use crate::document::Projection;
 use crate::error::{EvalError, EvalProblem, shorten};
 use crate::scope::{Scope, is_deletion};
@@ -203,11 +204,10 @@ impl Pipeline {
         self.reads.field(variable).is_some()
     }
 
-    /// Returns the columns that are computed from `received_at`, also through `transform`. Without
-    /// columns, returns such fields of the new payload.
+    /// Returns the stamps of the route's messages, if they arrive with the `received` ones.
     #[must_use]
-    pub fn arrival_columns(&self) -> Vec<String> {
-        arrival::columns(&self.expressions)
+    pub fn arrival_stamps(&self, received: &ArrivalStamps) -> ArrivalStamps {
+        received.after(&self.expressions)
     }
 
     /// Makes stores keep those claims of a message's sender that the expressions read.

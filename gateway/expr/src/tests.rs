@@ -14,7 +14,8 @@ use weida_engine::message::names::syntax::MQTT;
 use weida_engine::{Envelope, SessionRef, Topic};
 
 use crate::{
-    CompileProblem, EvalProblem, Expression, Expressions, Lookup, Pipeline, Types, Verdict, fuzzing,
+    ArrivalStamps, CompileProblem, EvalProblem, Expression, Expressions, Lookup, Pipeline, Types,
+    Verdict, fuzzing,
 };
 
 fn message(payload: impl AsRef<[u8]>) -> Envelope {
@@ -493,6 +494,50 @@ fn payload_is_decoded_only_if_an_expression_reaches_it() {
         eval("topic == 'other' ? json.a : string(payload)", "not JSON"),
         "not JSON"
     );
+}
+
+#[test]
+fn zero_bytes_and_line_breaks_after_json_or_a_number_are_ignored() {
+    for end in ["\0", "\r\n", "\n\0\0\0"] {
+        for (text, payload, expected) in [
+            ("is_json ? json.a : -1", r#"{"a": 1}"#, "1"),
+            ("is_json", r#"{"a": nan}"#, "true"),
+            ("double(string(payload))", "21.5", "21.5"),
+            ("string(payload).split(',').map(n, int(n))", "1,2", "[1,2]"),
+        ] {
+            assert_eq!(eval(text, &format!("{payload}{end}")), expected, "{text}");
+        }
+    }
+    assert_eq!(eval("string(payload)", "1\0"), "1\0");
+    assert_eq!(eval("is_json", "{}\0x"), "false");
+}
+
+#[test]
+fn arrival_stamps_follow_a_message_through_later_routes() {
+    let after = |received: &ArrivalStamps, transform: &str, columns: &[&str]| {
+        let columns = columns.iter().map(|&text| (text.to_owned(), compile(text)));
+        let expressions = Expressions {
+            transform: Some(compile(transform)),
+            columns: columns.collect(),
+            ..Expressions::default()
+        };
+        let pipeline = Pipeline::new(expressions, None, 1 << 20).unwrap();
+        pipeline.arrival_stamps(received)
+    };
+    let none = ArrivalStamps::default();
+    let written = after(&none, "json.merge({'at': received_at})", &[]);
+    for (transform, expected) in [
+        ("json.merge({'n': 1})", &["at"][..]),
+        ("{'time': json.at, 'n': json.n}", &["time"]),
+        ("json.merge({'at': json.own_time})", &[]),
+        ("json.inner", &[]),
+    ] {
+        assert_eq!(after(&written, transform, &[]).columns(), expected);
+    }
+    let columns = ["json.?at", "json.?n", "json['at']", "json"];
+    let stamped = ["json.?at", "json['at']", "json"];
+    assert_eq!(after(&written, "json", &columns).columns(), stamped);
+    assert_eq!(written.shared_with(&none), none);
 }
 
 #[test]

@@ -355,8 +355,8 @@ impl StateRecorder {
     }
 }
 
-/// The row in which a source keeps what it last saw at its broker, so that it can notice a loss
-/// after a restart.
+/// The row in which a source or sink keeps what it last saw at its broker, so that it can notice a
+/// loss after a restart.
 ///
 /// No delivery depends on the row. It is therefore not listed as state, and a failure of the store
 /// only leaves it missing or out of date.

@@ -1,5 +1,7 @@
 //! `check --connect`: compares each route with the catalogue, and suggests the SQL that is missing.
 
+mod trial;
+
 use weida_engine::adapter::status::NOT_CONNECTED;
 use weida_engine::adapter::{ComponentError, ProbeResult, RouteEndSpec};
 use weida_engine::config::BrokerConfig;
@@ -10,6 +12,15 @@ use crate::client::error::Failure;
 use crate::codec::table::{Column, Mismatch, Table, quote, quote_all};
 use crate::config::SinkConfig;
 use crate::remedy;
+
+/// The functions whose time does not advance within a statement, as PostgreSQL (12 to 18) prints them.
+const BATCH_CLOCKS: [&str; 5] = [
+    "now()",
+    "CURRENT_TIMESTAMP",
+    "LOCALTIMESTAMP",
+    "transaction_timestamp()",
+    "statement_timestamp()",
+];
 
 pub(super) async fn probe(
     broker: &BrokerConfig,
@@ -80,8 +91,23 @@ async fn probe_table(
     let config = &with_column_names(config, &table);
     problems.extend(missing_permissions(&table, config));
     problems.extend(missing_values(&table, config));
+    if table.lacks_partitions {
+        let name = table.sql_name();
+        let error = ComponentError::new(format!("the table {name} has no partition"));
+        problems
+            .push(error.with_help(format!("add one with `CREATE TABLE … PARTITION OF {name}`")));
+    }
     if problems.is_empty() {
-        return vec![Ok(summary(&table, config))];
+        let is_filled = |at: &usize| {
+            let column = &table.columns[*at];
+            may_fill(column, config) && column.allows("INSERT")
+        };
+        let filled = Vec::from_iter((0..table.columns.len()).filter(is_filled));
+        problems.extend(trial::run(connection, &table, config, &filled).await.err());
+    }
+    if problems.is_empty() {
+        let notes = std::iter::once(summary(&table, config));
+        return notes.chain(shared_times(&table, config)).map(Ok).collect();
     }
     problems.into_iter().map(Err).collect()
 }
@@ -121,8 +147,8 @@ fn summary(table: &Table, config: &SinkConfig) -> String {
     }
     let mut skips_rows = false;
     for index in &table.indexes {
-        let mut columns = index.columns.iter().filter_map(|name| table.column(name));
-        if index.is_unique && columns.all(is_filled) {
+        let mut inputs = index.inputs.iter().filter_map(|name| table.column(name));
+        if index.is_unique && inputs.all(is_filled) {
             let columns = quote_all(&index.columns, ", ");
             text += &format!("; a row that repeats {columns} is skipped");
             skips_rows = true;
@@ -139,6 +165,35 @@ fn summary(table: &Table, config: &SinkConfig) -> String {
         text += ", or dead-lettered if its values differ";
     }
     text
+}
+
+/// Warns of each column of a unique index whose default is one time for a whole batch. Two rows of
+/// one device then fail their batch, which is split until they are apart.
+fn shared_times(table: &Table, config: &SinkConfig) -> Vec<String> {
+    let is_serial = |name: &String| table.column(name).is_some_and(|column| column.is_serial);
+    let warning = |column: &Column| {
+        let default = column.default.as_deref()?;
+        let clock = BATCH_CLOCKS
+            .iter()
+            .find(|clock| default.contains(**clock))?;
+        let is_in_key = table.indexes.iter().any(|index| {
+            index.is_unique
+                && index.inputs.contains(&column.name)
+                && !index.inputs.iter().any(is_serial)
+        });
+        let is_set = config.columns.contains_key(&column.name) || config.key.contains(&column.name);
+        if !is_in_key || is_set {
+            return None;
+        }
+        let name = quote(&column.name);
+        Some(format!(
+            "warning: {name} is part of a unique index, and its default `{clock}` is the same for \
+             all rows of a batch, which makes a backlog slow; run: ALTER TABLE {} ALTER {name} SET \
+             DEFAULT clock_timestamp();",
+            table.sql_name()
+        ))
+    };
+    table.columns.iter().filter_map(warning).collect()
 }
 
 fn missing_permissions(table: &Table, config: &SinkConfig) -> Vec<ComponentError> {

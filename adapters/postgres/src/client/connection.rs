@@ -38,7 +38,15 @@ const TABLE_QUERY: &str = include_str!("table.sql");
 /// Returns an [`IndexDefinition`] as JSON. It waits for a lock on the table.
 const INDEX_QUERY: &str = "SELECT json_build_object(\
     'keys',ARRAY(SELECT pg_get_indexdef(indexrelid,n,false) FROM generate_series(1,indnkeyatts) n),\
-    'condition',pg_get_expr(indpred,indrelid))::text FROM pg_index WHERE indexrelid=$1";
+    'condition',pg_get_expr(indpred,indrelid),\
+    'generated',(SELECT coalesce(json_object_agg(attname,\
+    format('(%s)::%s',pg_get_expr(adbin,adrelid),format_type(atttypid,atttypmod))),'{}') \
+    FROM pg_attribute JOIN pg_attrdef ON (adrelid,adnum)=(attrelid,attnum) \
+    WHERE attrelid=indrelid AND attgenerated<>''))::text FROM pg_index WHERE indexrelid=$1";
+/// Returns `true` if a sequence has reached its own limit, or a lower one of its column.
+const SEQUENCE_QUERY: &str = "SELECT 'true' FROM pg_sequence WHERE seqrelid=$1 \
+    AND seqincrement>0 AND (NOT seqcycle OR seqmax>$2) \
+    AND pg_sequence_last_value(seqrelid)>least(seqmax,$2)-seqincrement";
 
 type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
@@ -100,6 +108,14 @@ impl Connection {
         }
         self.query_json(INDEX_QUERY, &[(&index.id, Type::OID)], ANSWER_TIMEOUT)
             .await
+    }
+
+    /// Returns whether the sequence with this ID has no further number up to `max`. Call this in a
+    /// transaction.
+    pub(crate) async fn is_used_up(&self, sequence: u32, max: i64) -> Result<bool, Failure> {
+        let parameters: [Parameter<'_>; 2] = [(&sequence, Type::OID), (&max, Type::INT8)];
+        let found = self.query_text(SEQUENCE_QUERY, &parameters, ANSWER_TIMEOUT);
+        Ok(found.await?.is_some())
     }
 
     /// Returns the positions of the rows that differ. Call this in a transaction.

@@ -37,6 +37,8 @@ pub(crate) struct ServerError {
     pub(crate) text: String,
     /// What an operator can do about it.
     pub(crate) remedy: Option<&'static str>,
+    /// Whether `text` may quote a value of the row.
+    pub(crate) is_about_value: bool,
     pub(crate) violation: Option<UniqueViolation>,
 }
 
@@ -54,7 +56,7 @@ pub(crate) enum ErrorClass {
     BadValue,
     /// No row can be written now.
     Outage,
-    /// A row breaks a constraint, which a migration may have made too strict.
+    /// A row breaks a constraint or a limit. Later rows show whether all would.
     Constraint,
     /// A row or the table may be at fault.
     Uncertain,
@@ -65,6 +67,11 @@ impl ErrorClass {
         match *code {
             // This one is in class 22, but no row is at fault.
             SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED => Self::Uncertain,
+            // PostgreSQL (12 to 18) gives the first code to every row once an `integer` key has used
+            // up its numbers, and the second to a single value that is too long for an index.
+            SqlState::NUMERIC_VALUE_OUT_OF_RANGE | SqlState::PROGRAM_LIMIT_EXCEEDED => {
+                Self::Constraint
+            }
             SqlState::UNDEFINED_TABLE
             | SqlState::INVALID_SCHEMA_NAME
             | SqlState::LOCK_NOT_AVAILABLE
@@ -96,6 +103,7 @@ impl From<tokio_postgres::Error> for Failure {
                 class,
                 text,
                 remedy: remedy(response.code()),
+                is_about_value: response.code().code().starts_with("22"),
                 violation,
             }));
         }
@@ -154,6 +162,13 @@ pub(super) fn remedy(code: &SqlState) -> Option<&'static str> {
         SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED => {
             "Change the sequence and its column to `bigint`."
         }
+        SqlState::NUMERIC_VALUE_OUT_OF_RANGE => {
+            "Give the column a wider type, such as `bigint` for a key that has used up its \
+             numbers, or convert the value in `to.columns`."
+        }
+        SqlState::PROGRAM_LIMIT_EXCEEDED => {
+            "If a value is too long for an index, index its `md5()`, or shorten it in `to.columns`."
+        }
         SqlState::FOREIGN_KEY_VIOLATION => {
             "Add the row that the message refers to, or exclude such messages with `when`."
         }
@@ -183,7 +198,8 @@ fn ends_session(response: &DbError) -> bool {
 }
 
 fn unique_violation(response: &DbError) -> Option<UniqueViolation> {
-    if *response.code() != SqlState::UNIQUE_VIOLATION {
+    // PostgreSQL 18 reports a key `WITHOUT OVERLAPS` as an exclusion constraint.
+    if ![SqlState::UNIQUE_VIOLATION, SqlState::EXCLUSION_VIOLATION].contains(response.code()) {
         return None;
     }
     Some(UniqueViolation {
@@ -210,9 +226,9 @@ mod tests {
     #[test]
     fn only_a_bad_value_is_the_fault_of_its_row() {
         for (codes, expected) in [
-            ("22001 22003 22P02", ErrorClass::BadValue),
+            ("22001 22008 22P02", ErrorClass::BadValue),
             ("42P01 55P03 40P01 53100", ErrorClass::Outage),
-            ("23502 23505 23514", ErrorClass::Constraint),
+            ("23502 23505 23514 22003 54000", ErrorClass::Constraint),
             ("2200H 42501 42703 P0001", ErrorClass::Uncertain),
         ] {
             for code in codes.split(' ') {

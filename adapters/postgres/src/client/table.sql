@@ -3,7 +3,9 @@ SELECT json_build_object(
   'schema', n.nspname,
   'name', c.relname,
   'user', current_user,
+  'max_name_bytes', current_setting('max_identifier_length')::int,
   'is_view', c.relkind = 'v',
+  'lacks_partitions', c.relkind = 'p' AND NOT EXISTS (SELECT FROM pg_inherits WHERE inhparent = c.oid),
   'has_rules', c.relhasrules,
   'has_triggers', EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgtype & 7 = 7),
   'has_row_security', row_security_active(c.oid),
@@ -19,7 +21,9 @@ SELECT json_build_object(
       'stored_type', format_type(b.oid, greatest(atttypmod, t.typtypmod)),
       'has_equality', EXISTS (SELECT FROM pg_opclass WHERE opcintype = b.oid AND opcdefault
         AND opcmethod = (SELECT oid FROM pg_am WHERE amname = 'btree')),
-      'kind', (SELECT proname FROM pg_proc WHERE oid = coalesce(e.typoutput, b.typoutput)),
+      'kind', CASE
+        WHEN coalesce(e.typname, b.typname) ~ '^(ts|tstz|date)(multi)?range$' THEN 'TimeRange'
+        ELSE (SELECT proname FROM pg_proc WHERE oid = coalesce(e.typoutput, b.typoutput)) END,
       'is_array', e.oid IS NOT NULL,
       'is_required', attnotnull,
       'has_default', atthasdef OR attidentity <> '' OR t.typdefault IS NOT NULL OR c.relkind = 'v',
@@ -29,6 +33,7 @@ SELECT json_build_object(
         WHERE adrelid = c.oid AND adnum = attnum AND c.relkind <> 'v' AND attgenerated = ''),
       'has_trigger', EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND attnum = ANY (tgattr)),
       'is_serial', attidentity <> '' OR s.oid IS NOT NULL,
+      'sequence', s.oid::int8,
       'is_generated', attgenerated <> '',
       'denied_sequence',
         CASE WHEN NOT has_sequence_privilege(s.oid, 'USAGE, UPDATE') THEN s.oid::regclass END,
@@ -58,13 +63,24 @@ SELECT json_build_object(
       'is_immediate', indimmediate,
       -- Servers before version 15 lack this column.
       'matches_nulls', to_jsonb(pg_index) -> 'indnullsnotdistinct' IS NOT DISTINCT FROM 'true',
-      'is_plain', indisvalid AND indexprs IS NULL AND indpred IS NULL,
+      -- WITHOUT OVERLAPS of version 18 makes an index both unique and exclusive.
+      'is_temporal', indisunique AND indisexclusion,
+      'is_plain', indisvalid AND NOT indisexclusion AND indexprs IS NULL AND indpred IS NULL,
       'columns', ARRAY(
         SELECT attname FROM pg_attribute
-        WHERE attrelid = c.oid AND (attnum = ANY (indkey[0:indnkeyatts - 1])
-          OR indexprs::text LIKE '%:varattno ' || attnum || ' %')
+        WHERE attrelid = c.oid AND attnum = ANY (indexed.numbers)
+        ORDER BY attnum),
+      'inputs', ARRAY(
+        SELECT attname FROM pg_attribute a
+        WHERE attrelid = c.oid AND attgenerated = '' AND (attnum = ANY (indexed.numbers) OR EXISTS (
+          SELECT FROM pg_attrdef
+          WHERE adrelid = c.oid AND adnum = ANY (indexed.numbers)
+            AND adbin::text LIKE '%:varattno ' || a.attnum || ' %'))
         ORDER BY attnum))
-    FROM pg_index
+    FROM pg_index, LATERAL (
+      SELECT array_agg(attnum) FROM pg_attribute
+      WHERE attrelid = c.oid AND (attnum = ANY (indkey[0:indnkeyatts - 1])
+        OR indexprs::text LIKE '%:varattno ' || attnum || ' %')) indexed(numbers)
     WHERE indrelid = c.oid AND (indisunique OR indisexclusion)
     ORDER BY indexrelid)
 )::text

@@ -3,6 +3,8 @@
 //! The server compares the values, after it has converted them as it does for an insert. So `10`
 //! and `10.0` are one number, and `21.456` equals what `numeric(4,1)` has stored for it.
 
+use std::collections::BTreeMap;
+
 use serde::Deserialize;
 
 use super::row::Row;
@@ -17,14 +19,17 @@ const CLOCK_VALUES: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
 pub(crate) struct IndexDefinition {
     keys: Vec<String>,
     condition: Option<String>,
+    /// The expression of each generated column of the table.
+    generated: BTreeMap<String, String>,
 }
 
 impl IndexDefinition {
     /// Returns the definition of an index, if it follows from its columns.
     pub(crate) fn of_plain(index: &Index) -> Option<Self> {
-        index.is_plain.then(|| Self {
+        (index.is_plain && index.inputs == index.columns).then(|| Self {
             keys: index.columns.iter().map(|name| quote(name)).collect(),
             condition: None,
+            generated: BTreeMap::new(),
         })
     }
 }
@@ -47,7 +52,7 @@ pub(crate) fn can_search(index: &Index, table: &Table) -> bool {
             .column(name)
             .is_some_and(|found| found.allows("SELECT"))
     };
-    index.columns.iter().all(may_read)
+    index.columns.iter().chain(&index.inputs).all(may_read)
 }
 
 impl<'a> Comparison<'a> {
@@ -141,15 +146,25 @@ fn is_equal(column: &Column, value: &str) -> String {
 
 /// Returns the condition that the stored row has the new row's entry in an index.
 fn has_key(table: &Table, index: &Index, definition: &IndexDefinition) -> String {
-    let new_row = index.columns.iter().filter_map(|name| {
+    let new_row = index.inputs.iter().filter_map(|name| {
         let position = table.position(name)?;
         Some(format!("v.c{position} AS {}", quote(name)))
     });
-    let new_row = Vec::from_iter(new_row).join(",");
-    let keys = definition.keys.iter().map(|key| {
+    let mut new_row = Vec::from_iter(new_row).join(",");
+    for name in &index.columns {
+        if let Some(expression) = definition.generated.get(name) {
+            new_row = format!(
+                "*,{expression} AS {} FROM (SELECT {new_row}) x",
+                quote(name)
+            );
+        }
+    }
+    let keys = definition.keys.iter().zip(1..).map(|(key, number)| {
         // A key's names refer to the stored row, except inside this query.
         let new = format!("(SELECT {key} FROM (SELECT {new_row}) x)");
-        if index.matches_nulls {
+        if index.is_temporal && number == definition.keys.len() {
+            format!("({key})&&{new}")
+        } else if index.matches_nulls {
             format!("(({key})={new} OR ({key}) IS NULL AND {new} IS NULL)")
         } else {
             format!("({key})={new}")

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::Range;
 
 use bytes::Bytes;
-use serde::de::{Deserializer as _, MapAccess, Visitor};
+use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use weida_engine::adapter::{PayloadEncoder, Preview, SinkPreview};
 use weida_engine::message::json;
@@ -37,11 +37,17 @@ pub(crate) struct Row {
 pub(crate) enum RowError {
     #[error(transparent)]
     Expression(#[from] NameRejected),
+    #[error("the payload is not a JSON object, so it fills no column; set `to.columns`")]
+    NotObject,
+    #[error("the payload is not UTF-8, so it is not JSON; set `to.columns`")]
+    NotText,
     #[error(
-        "the payload is not a JSON object, so it fills no column; set `to.columns`, or \
+        "cannot read the payload as JSON: {0}; for another format, set `to.columns`, or \
          `transform = 'form'` for a body such as `a=1&b=2`"
     )]
-    NotObject,
+    NotJson(serde_json::Error),
+    #[error("two fields fill the column {}, because the server cuts long names", quote(.0))]
+    SameColumn(String),
     #[error(
         "the message fills none of the columns {0}; see `to.columns`, or `transform = 'form'` if \
          the body is a form"
@@ -68,7 +74,10 @@ impl RowError {
 
     /// Returns whether the message might fit after a change of the table.
     pub(crate) const fn depends_on_table(&self) -> bool {
-        !matches!(self, Self::Expression(_) | Self::NotObject)
+        !matches!(
+            self,
+            Self::Expression(_) | Self::NotObject | Self::NotText | Self::NotJson(_)
+        )
     }
 }
 
@@ -110,14 +119,23 @@ impl Row {
                 }
             }
         } else {
+            let mut has_cut_name = Vec::new();
             for_each_field(&envelope.payload, |name, json| {
+                let stored_name = table.cut(name);
                 let Some(position) = table.position(name) else {
                     row.has_unknown_field = true;
                     let mut lost = table.lost_columns.iter();
-                    row.has_lost_field |= lost.any(|column| column.eq_ignore_ascii_case(name));
+                    row.has_lost_field |=
+                        lost.any(|column| column.eq_ignore_ascii_case(stored_name));
                     return Ok(());
                 };
                 let column = &table.columns[position];
+                if stored_name.len() < name.len() {
+                    has_cut_name.push(position);
+                }
+                if has_cut_name.contains(&position) && row.names(position) {
+                    return Err(RowError::SameColumn(column.name.clone()));
+                }
                 if column.takes_field() && !row.is_taken(position, name, column) {
                     let value = value::from_json(json, column);
                     row.set(
@@ -140,6 +158,15 @@ impl Row {
             }
         }
         Ok(row)
+    }
+
+    /// Returns a row with NULL in the columns at these `positions`.
+    pub(crate) fn of_nulls(positions: &[usize]) -> Self {
+        let mut row = Self::default();
+        for position in positions {
+            row.set(*position, None);
+        }
+        row
     }
 
     fn find(&self, position: usize) -> Result<usize, usize> {
@@ -191,11 +218,11 @@ impl Row {
         quoted.next().is_none().then_some(first)
     }
 
-    /// Returns whether the row fills all columns of a unique index, so that a violation of it is a
-    /// duplicate.
+    /// Returns whether the row decides all columns of a unique index, so that a violation of it is
+    /// a duplicate.
     pub(crate) fn fills(&self, index: &Index, table: &Table) -> bool {
         let is_named = |name: &String| table.position(name).is_some_and(|at| self.names(at));
-        index.is_unique && !index.columns.is_empty() && index.columns.iter().all(is_named)
+        index.is_unique && !index.inputs.is_empty() && index.inputs.iter().all(is_named)
     }
 
     /// Returns the row's size in memory.
@@ -209,13 +236,19 @@ fn for_each_field(
     payload: &[u8],
     mut visit: impl FnMut(&str, &str) -> Result<(), RowError>,
 ) -> Result<(), RowError> {
-    let text = json::text(payload).ok_or(RowError::NotObject)?;
+    let text = json::text(payload).ok_or(RowError::NotText)?;
     let finite;
-    let fields = if let Some(fields) = parse_object(text) {
-        fields
-    } else {
-        finite = json::replace_non_finite(text, "null").ok_or(RowError::NotObject)?;
-        parse_object(&finite).ok_or(RowError::NotObject)?
+    let fields = match parse_object(text) {
+        Ok(fields) => fields,
+        Err(_) if !text.trim_start().starts_with('{') => {
+            // The error of `parse_object` would quote the value.
+            serde_json::from_str::<IgnoredAny>(text).map_err(RowError::NotJson)?;
+            return Err(RowError::NotObject);
+        }
+        Err(error) => {
+            finite = json::replace_non_finite(text, "null").ok_or(RowError::NotJson(error))?;
+            parse_object(&finite).map_err(RowError::NotJson)?
+        }
     };
     for (name, value) in fields {
         // A name that is not Unicode is the name of no column.
@@ -226,7 +259,7 @@ fn for_each_field(
     Ok(())
 }
 
-fn parse_object(text: &str) -> Option<Vec<(&RawValue, &RawValue)>> {
+fn parse_object(text: &str) -> serde_json::Result<Vec<(&RawValue, &RawValue)>> {
     struct Fields;
 
     impl<'de> Visitor<'de> for Fields {
@@ -242,9 +275,9 @@ fn parse_object(text: &str) -> Option<Vec<(&RawValue, &RawValue)>> {
     }
 
     let mut parser = serde_json::Deserializer::from_str(text);
-    let fields = parser.deserialize_map(Fields).ok()?;
-    parser.end().ok()?;
-    Some(fields)
+    let fields = parser.deserialize_map(Fields)?;
+    parser.end()?;
+    Ok(fields)
 }
 
 /// Shows the row of a message as a JSON object, as far as it is known without the table.

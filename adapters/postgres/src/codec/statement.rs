@@ -55,7 +55,7 @@ enum Absence {
 
 impl Absence {
     fn of(column: &Column, table: &Table, is_upsert: bool) -> Self {
-        let is_indexed = |index: &Index| index.columns.contains(&column.name);
+        let is_indexed = |index: &Index| index.inputs.contains(&column.name);
         let can_copy_default = column.default.is_some() && !column.is_serial;
         let separates = if is_upsert {
             column.has_trigger || !column.allows("SELECT")
@@ -250,6 +250,10 @@ fn conflict_target(row: &Row, table: &Table) -> Option<String> {
 /// If two rows spell one key differently, it fails the statement, and the sink splits the batch.
 /// So does a concurrent writer if a column is optional, because the new row no longer shows which
 /// of its values the message had.
+///
+/// A trigger can suppress an update, as `suppress_redundant_updates_trigger` does, so a row that
+/// was not updated may exist. Locking it shows that, and overlooks the rows that this statement has
+/// changed, that were just deleted, or that row-level security protects.
 fn upsert(table: &Table, targets: &[Target<'_>], key: &[String]) -> String {
     let mut matches = Vec::new();
     let mut updates = Vec::new();
@@ -273,19 +277,25 @@ fn upsert(table: &Table, targets: &[Target<'_>], key: &[String]) -> String {
     }
     let target = table.sql_name();
     let matches = matches.join(" AND ");
-    let (existing, action) = if updates.is_empty() {
+    let (existing, is_new, action) = if updates.is_empty() {
         let select = format!("SELECT v.n FROM {target} t,v WHERE {matches}");
-        (select, "NOTHING".to_owned())
+        (select, "true".to_owned(), "NOTHING".to_owned())
     } else {
         let updates = updates.join(",");
         let update =
             format!("UPDATE {target} t SET {updates} FROM v WHERE {matches} RETURNING v.n");
-        (update, format!("UPDATE SET {}", late_updates.join(",")))
+        let is_new =
+            format!("NOT EXISTS(SELECT FROM {target} t WHERE {matches} FOR NO KEY UPDATE)");
+        (
+            update,
+            is_new,
+            format!("UPDATE SET {}", late_updates.join(",")),
+        )
     };
     let mut sql = format!(
         "WITH v(n,{aliases}) AS (SELECT generate_subscripts($1,1),{values}),\
          u AS ({existing}) \
-         {insert} SELECT {new_values} FROM v WHERE n NOT IN (TABLE u)",
+         {insert} SELECT {new_values} FROM v WHERE CASE WHEN n NOT IN (TABLE u) THEN {is_new} END",
         aliases = aliases(targets),
         values = values(targets),
         insert = insert_into(table, targets),

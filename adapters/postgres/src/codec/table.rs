@@ -23,7 +23,11 @@ pub(crate) struct Table {
     pub(crate) name: String,
     /// The role that the gateway has.
     pub(crate) user: String,
+    /// The length to which the server cuts a name, without an error.
+    max_name_bytes: Option<usize>,
     pub(crate) is_view: bool,
+    /// Whether the table is partitioned, and has no partition yet.
+    pub(crate) lacks_partitions: bool,
     pub(crate) has_rules: bool,
     /// Whether a trigger can change a row before it is inserted.
     pub(crate) has_triggers: bool,
@@ -60,6 +64,8 @@ pub(crate) struct Column {
     pub(crate) has_trigger: bool,
     /// Whether a sequence provides the default, as in serial and identity columns.
     pub(crate) is_serial: bool,
+    /// The ID of the sequence that `default` uses.
+    pub(crate) sequence: Option<u32>,
     pub(crate) is_generated: bool,
     /// The sequence of the default, if the user may not use it.
     pub(crate) denied_sequence: Option<String>,
@@ -80,6 +86,8 @@ pub(crate) enum TypeKind {
     Date,
     #[serde(alias = "time_out", alias = "timetz_out")]
     TimeOfDay,
+    /// A range or multirange of times or dates. The query gives these their own name.
+    TimeRange,
     #[serde(alias = "json_out", alias = "jsonb_out")]
     Json,
     #[serde(alias = "byteaout")]
@@ -100,10 +108,14 @@ pub(crate) struct Index {
     pub(crate) is_immediate: bool,
     /// Whether the index has `NULLS NOT DISTINCT`.
     pub(crate) matches_nulls: bool,
-    /// Whether the index is valid, and has neither expressions nor a condition.
+    /// Whether its last key is a range `WITHOUT OVERLAPS`.
+    pub(crate) is_temporal: bool,
+    /// Whether the index is valid, compares with `=`, and has neither expressions nor a condition.
     pub(crate) is_plain: bool,
     /// The indexed columns, including those that its expressions read.
     pub(crate) columns: Vec<String>,
+    /// The same, with each generated column replaced by those that it is computed from.
+    pub(crate) inputs: Vec<String>,
 }
 
 /// The reason why a route can write no row to its table.
@@ -113,6 +125,8 @@ pub(crate) enum Mismatch {
     NoTable,
     #[error("has no column {}", quote(.0))]
     NoColumn(String),
+    #[error("has only the column {} for two names, because it cuts long ones", quote(.0))]
+    SameColumn(String),
     #[error("generates the column {} itself", quote(.0))]
     Generated(String),
     #[error("numbers the key column {} itself, so no field fills it", quote(.0))]
@@ -132,6 +146,15 @@ impl Column {
     }
 }
 
+impl TypeKind {
+    pub(crate) const fn has_times(self) -> bool {
+        matches!(
+            self,
+            Self::Timestamp | Self::Date | Self::TimeOfDay | Self::TimeRange
+        )
+    }
+}
+
 impl Index {
     /// Returns whether `ON CONFLICT` can name this index by its columns.
     pub(crate) const fn can_be_named(&self) -> bool {
@@ -145,9 +168,15 @@ impl Table {
         quote_all([&self.schema, &self.name], ".")
     }
 
+    /// Returns `name` as the server has stored it. PostgreSQL (12 to 18) cuts one at 63 bytes.
+    pub(crate) fn cut<'a>(&self, name: &'a str) -> &'a str {
+        &name[..name.floor_char_boundary(self.max_name_bytes.unwrap_or(usize::MAX))]
+    }
+
     /// Finds the column of exactly this name, or else that of the name in lower case, which is what
-    /// SQL makes of a name without quotes.
+    /// SQL makes of a name without quotes. A long name is cut first.
     pub(crate) fn position(&self, name: &str) -> Option<usize> {
+        let name = self.cut(name);
         let names = || self.columns.iter().map(|column| column.name.as_str());
         let lower_case = name.bytes().map(|byte| byte.to_ascii_lowercase());
         let exact = names().position(|column| column == name);
@@ -179,6 +208,12 @@ impl Table {
             }
             if column.is_serial && config.columns.is_empty() {
                 return Err(Mismatch::SerialKey(name.clone()));
+            }
+        }
+        let names = || config.columns.keys();
+        for name in names().filter(|name| self.cut(name).len() < name.len()) {
+            if names().any(|other| other != name && self.position(other) == self.position(name)) {
+                return Err(Mismatch::SameColumn(self.column_name(name)));
             }
         }
         let key = Vec::from_iter(config.key.iter().map(|name| self.column_name(name)));

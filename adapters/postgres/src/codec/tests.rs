@@ -4,9 +4,11 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use weida_engine::{Envelope, Route, Template, Topic, WEIDA};
 
+use super::comparison::Comparison;
 use super::row::{Row, RowError};
 use super::statement::statements;
 use super::table::{Column, Mismatch, Table};
+use super::time_text::UnclearTime;
 use super::value::{ValueError, from_json};
 use crate::config::tests::sink;
 use crate::state::filled_columns::FilledColumns;
@@ -21,7 +23,7 @@ fn convert(kind: &str, json: &str) -> Result<String, ValueError> {
 fn table(indexed: &[&str]) -> Table {
     let index = |name| {
         json!({
-            "name": name, "columns": [name],
+            "name": name, "columns": [name], "inputs": [name],
             "is_unique": true, "is_immediate": true, "is_plain": true,
         })
     };
@@ -133,6 +135,94 @@ fn numbers_in_text_fit_unless_they_may_be_dates() {
 }
 
 #[test]
+fn no_time_is_left_to_a_guess_of_the_server() {
+    let problem = |kind, text: &str| convert(kind, &format!("{text:?}")).err();
+    for text in [
+        "04.03.2026 05:06:07",
+        "4/3/26",
+        " 04-03-2026T05:06",
+        "04. 03. 2026",
+        "040326",
+        "05:06:07.5 +01 04.03.2026",
+        "Wed, 04/03/2026 05:06 America/Marigot",
+    ] {
+        for kind in ["timestamptz_out", "date_out"] {
+            assert_eq!(
+                problem(kind, text),
+                Some(UnclearTime::YearNotFirst.into()),
+                "{text}"
+            );
+        }
+    }
+    for text in [
+        "Wed Mar 04 2026 05:06:07 GMT+0100",
+        "2026-03-04 05:06 utc-1",
+    ] {
+        let expected = Some(UnclearTime::OffsetAfterName.into());
+        assert_eq!(problem("timestamptz_out", text), expected, "{text}");
+    }
+    for (kind, text, is_clear) in [
+        ("timestamptz_out", "2026/03/04 05:06:07 +01", true),
+        ("timestamptz_out", "Wed, 04 Mar 2026 05:06:07 GMT", true),
+        ("timestamptz_out", "04/Mar/2026", true),
+        ("timestamptz_out", "2026-03-04 05:06 Etc/GMT+1", true),
+        ("timestamptz_out", "now", true),
+        ("timestamptz_out[]", "{2026-03-04,04.03.2026}", false),
+        ("time_out", "050607", true),
+        ("time_out", "5:06 PM", true),
+        ("time_out", "05:06 UTC+1", false),
+        ("TimeRange", "[2026-03-04 05:06,)", true),
+        ("TimeRange", "[2026-03-04,05.03.2026)", false),
+        ("textout", "04.03.2026 GMT+1", true),
+    ] {
+        assert_eq!(problem(kind, text).is_none(), is_clear, "{text}");
+    }
+}
+
+#[test]
+fn zero_bytes_after_json_or_a_number_are_ignored() {
+    assert_eq!(row("{\"a\": 1}\r\n\0", &[]).unwrap().value(1), Some("1"));
+    assert_eq!(convert("float4out", r#""21.5\u0000""#).unwrap(), "21.5");
+    assert_eq!(convert("jsonb_out", r#""{}\u0000""#).unwrap(), "{}");
+    assert_eq!(convert("textout", r#""a\u0000""#), Err(ValueError::Nul));
+}
+
+#[test]
+fn error_has_the_reason_of_the_parser() {
+    for (payload, reason) in [
+        (r#"{"a": 1,}"#, "trailing comma at line 1 column 9"),
+        ("a=1", "expected value"),
+        ("21", "not a JSON object"),
+    ] {
+        let error = row(payload, &[]).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
+fn long_name_finds_the_column_that_the_server_has_cut() {
+    let table = json!({ "max_name_bytes": 4, "columns": [{ "name": "temp" }, { "name": "tür" }] });
+    let mut table: Table = serde_json::from_value(table).unwrap();
+    let row = row_of(&table, r#"{"Temperature": 1, "türen": 2}"#, &[]).unwrap();
+    assert_eq!((row.value(0), row.value(1)), (Some("1"), Some("2")));
+    for payload in [
+        r#"{"temp_c": 1, "temp_f": 2}"#,
+        r#"{"temp_c": 1, "temp": 2}"#,
+    ] {
+        let result = row_of(&table, payload, &[]);
+        assert!(matches!(result, Err(RowError::SameColumn(_))), "{payload}");
+    }
+    let both = sink("columns = { temp_c = '1', temp_f = '2' }");
+    assert!(matches!(table.check(&both), Err(Mismatch::SameColumn(_))));
+    table.lost_columns = vec!["humi".to_owned()];
+    assert!(
+        row_of(&table, r#"{"humidity": 1}"#, &[])
+            .unwrap()
+            .has_lost_field
+    );
+}
+
+#[test]
 fn lists_become_array_literals() {
     let texts = convert("textout[]", r#"["a\",\\", null, "NULL"]"#);
     assert_eq!(texts.unwrap(), r#"{"a\",\\",NULL,"NULL"}"#);
@@ -203,6 +293,25 @@ fn conflicts_are_skipped_only_in_indexes_that_the_row_fills() {
         let sql = statements(&[&row], &table(indexed), &[]).remove(0).sql;
         assert_eq!(sql.split("ON CONFLICT").nth(1), expected, "{indexed:?}");
     }
+}
+
+#[test]
+fn key_without_overlaps_skips_a_row_and_compares_it_with_those_that_overlap() {
+    let mut table = table(&["a"]);
+    let index = &mut table.indexes[0];
+    index.is_temporal = true;
+    index.is_plain = false;
+    let row = row(r#"{"a": "[1,5)"}"#, &[]).unwrap();
+    let sql = statements(&[&row], &table, &[]).remove(0).sql;
+    assert!(sql.ends_with("ON CONFLICT DO NOTHING"), "{sql}");
+    let definition = serde_json::from_value(json!({ "keys": ["a"], "generated": {} })).unwrap();
+    let indexes = [(&table.indexes[0], definition)];
+    let sql = Comparison::new(&[&row], &table, &indexes, &[]).unwrap().sql;
+    assert!(sql.contains("WHERE (a)&&"), "{sql}");
+    assert!(matches!(
+        table.check(&sink("key = 'a'")),
+        Err(Mismatch::NoIndex(_))
+    ));
 }
 
 #[test]

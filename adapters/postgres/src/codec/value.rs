@@ -8,8 +8,10 @@ use chrono::{DateTime, Datelike as _};
 use data_encoding::{BASE64, HEXLOWER};
 use serde_json::value::RawValue;
 use weida_engine::ColumnValue;
+use weida_engine::message::json;
 
 use super::table::{Column, TypeKind};
+use super::time_text::{self, UnclearTime};
 
 /// PostgreSQL's limit for arrays.
 const MAX_DIMENSIONS: usize = 6;
@@ -33,6 +35,8 @@ pub(crate) enum ValueError {
     TooLate,
     #[error("the time is before the year 1")]
     TooEarly,
+    #[error("{0}; read it with `timestamp(text, format, zone)`")]
+    UnclearTime(#[from] UnclearTime),
     #[error("it is not valid Unicode text")]
     NotText,
     #[error("it contains the character U+0000")]
@@ -50,7 +54,13 @@ pub(crate) fn from_json<'a>(json: &'a str, column: &Column) -> Converted<'a> {
     } else if json.starts_with('[') {
         Ok(Some(array(json, column.kind, 1)?.into()))
     } else {
-        scalar(json, TypeKind::Other)
+        let literal = scalar(json, TypeKind::Other)?;
+        if let Some(literal) = &literal
+            && column.kind.has_times()
+        {
+            time_text::check_each(literal, column.kind)?;
+        }
+        Ok(literal)
     }
 }
 
@@ -93,7 +103,7 @@ fn scalar_result(value: &ColumnValue, kind: TypeKind) -> Converted<'_> {
         ColumnValue::Bytes(bytes) if kind == TypeKind::Bytes => Ok(Some(hex(bytes).into())),
         ColumnValue::Bytes(bytes) => {
             let decoded = str::from_utf8(bytes).map_err(|_| ValueError::NotText)?;
-            text(decoded.into(), kind).map(Some)
+            text(trim(decoded.into(), kind), kind).map(Some)
         }
         ColumnValue::List(_) => {
             let json = to_json(value, |bytes| BASE64.encode(bytes));
@@ -106,7 +116,7 @@ fn scalar(json: &str, kind: TypeKind) -> Converted<'_> {
     let converted = match json.as_bytes().first() {
         Some(b'n') => return Ok(None),
         Some(b'"') => {
-            let content = unquote(json)?;
+            let content = trim(unquote(json)?, kind);
             if kind == TypeKind::Json && !is_document(&content) {
                 json.into()
             } else {
@@ -130,6 +140,17 @@ pub(crate) fn unquote(json: &str) -> Result<Cow<'_, str>, ValueError> {
     }
 }
 
+/// Removes what [`json::text`] ignores from the text of a number, a time or a document.
+fn trim(text: Cow<'_, str>, kind: TypeKind) -> Cow<'_, str> {
+    if matches!(kind, TypeKind::Bytes | TypeKind::Other) {
+        return text;
+    }
+    match json::text(text.as_bytes()) {
+        Some(trimmed) if trimmed.len() < text.len() => trimmed.to_owned().into(),
+        Some(_) | None => text,
+    }
+}
+
 /// Returns whether `text` is a JSON object or list.
 fn is_document(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<&RawValue>(text).is_ok()
@@ -138,6 +159,11 @@ fn is_document(text: &str) -> bool {
 fn text(text: Cow<'_, str>, kind: TypeKind) -> Result<Cow<'_, str>, ValueError> {
     if text.contains('\0') {
         return Err(ValueError::Nul);
+    }
+    match kind {
+        TypeKind::TimeRange => time_text::check_each(&text, kind)?,
+        _ if kind.has_times() => time_text::check(&text, kind)?,
+        _ => {}
     }
     match kind {
         // Sensors often report a word such as `unavailable`. The server would reject it too, but
@@ -188,7 +214,11 @@ fn number(json: &str, kind: TypeKind) -> Result<Cow<'_, str>, ValueError> {
             Ok(integer.ok_or(ValueError::NotWhole)?.to_string().into())
         }
         TypeKind::Timestamp | TypeKind::Date | TypeKind::TimeOfDay => unix_time(json),
-        TypeKind::Number | TypeKind::Json | TypeKind::Bytes | TypeKind::Other => Ok(json.into()),
+        TypeKind::Number
+        | TypeKind::TimeRange
+        | TypeKind::Json
+        | TypeKind::Bytes
+        | TypeKind::Other => Ok(json.into()),
     }
 }
 

@@ -10,13 +10,20 @@ pub(crate) struct FilledColumns {
     names: BTreeSet<String>,
     /// Whether a reload has run since the catalogue was last read.
     accepts_loss: bool,
+    has_changed: bool,
 }
 
 impl FilledColumns {
     pub(crate) fn record(&mut self, name: &str) {
         if !self.names.contains(name) {
             self.names.insert(name.to_owned());
+            self.has_changed = true;
         }
+    }
+
+    /// Returns the names, if they may have changed since the last call.
+    pub(crate) fn take_change(&mut self) -> Option<&BTreeSet<String>> {
+        std::mem::take(&mut self.has_changed).then_some(&self.names)
     }
 
     /// Makes the route continue without the columns that the table lacks when it is read next.
@@ -29,6 +36,7 @@ impl FilledColumns {
         let is_lost = |name: &String| table.position(name).is_none();
         if std::mem::take(&mut self.accepts_loss) {
             self.names.retain(|name| !is_lost(name));
+            self.has_changed = true;
         }
         let lost = self.names.iter().filter(|name| is_lost(name));
         lost.cloned().collect()

@@ -105,6 +105,29 @@ async fn route_waits_out_failures_behind_pgbouncer() {
 }
 
 #[tokio::test]
+async fn later_rows_show_whether_a_limit_concerns_the_table_or_a_row() {
+    let db = Postgres::start(
+        "CREATE SEQUENCE ids START 2147483648;
+         CREATE TABLE t (id int DEFAULT nextval('ids'), n smallint, note text);
+         CREATE INDEX ON t (note)",
+    )
+    .await;
+    let gateway = routes(db.address, &[("t", "")]).start().await;
+    send(gateway.mqtt_port, "t", &[r#"{"n": 1}"#, r#"{"n": 2}"#]).await;
+    expect_status(&gateway, "t", "22003").await;
+    db.sql("ALTER TABLE t ALTER id TYPE bigint").await;
+    expect_rows(&db, NUMBERS, &["12"]).await;
+    expect_count(&gateway, "t", "dead_lettered", 0).await;
+
+    let random = "SELECT string_agg(md5(n::text), '') FROM generate_series(1, 400) n";
+    let too_long = format!(r#"{{"note": "{}"}}"#, db.sql(random).await[0]);
+    let payloads = [&too_long, r#"{"n": 70000}"#, r#"{"n": 3}"#];
+    send(gateway.mqtt_port, "t", &payloads).await;
+    expect_rows(&db, NUMBERS, &["123"]).await;
+    expect_count(&gateway, "t", "dead_lettered", 2).await;
+}
+
+#[tokio::test]
 async fn abandoned_batch_does_not_commit_later() {
     let db = Postgres::start(SCHEMA).await;
     let mut gateway = routes(db.address, &[("t", "")]).start().await;

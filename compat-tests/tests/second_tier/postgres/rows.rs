@@ -1,9 +1,9 @@
 //! What a message becomes in a table.
 
-use weida_compat_tests::peers::postgres::Postgres;
+use weida_compat_tests::peers::postgres::{Postgres, broker_table};
 use weida_testkit::TIMEOUT;
 
-use super::fixture::{expect_count, expect_rows, expect_status, routes, send};
+use super::fixture::{builder, expect_count, expect_rows, expect_status, routes, send};
 
 #[tokio::test]
 async fn values_keep_their_meaning() {
@@ -20,6 +20,7 @@ async fn values_keep_their_meaning() {
         ("timestamp", "1700000000", "2023-11-14 22:13:20"),
         ("timestamp", TIME, "2024-01-01 10:00:00"),
         ("time", TIME, "10:00:00"),
+        ("date", r#""4 Mar 2026""#, "2026-03-04"),
         ("date", "1700000000", "2023-11-14"),
         ("timestamp[]", "[0]", r#"{"1970-01-01 00:00:00"}"#),
         ("int[]", "[[1.0], [null]]", "{{1},{NULL}}"),
@@ -35,6 +36,9 @@ async fn values_keep_their_meaning() {
         ("mood", r#""bad""#),
         ("jsonb", r#""\u0000""#),
         ("timestamptz", "1700000000000"),
+        ("timestamptz", r#""04.03.2026 05:06:07""#),
+        ("timestamptz", r#""Wed Mar 04 2026 05:06:07 GMT+0100""#),
+        ("daterange", r#""[04.03.2026,)""#),
     ];
     let all = unfit
         .into_iter()
@@ -263,7 +267,7 @@ async fn skipped_row_that_differs_is_dead_lettered() {
 #[tokio::test]
 async fn changes_of_the_table_and_the_route_cost_no_message() {
     let db = Postgres::start("CREATE TABLE a (n int); CREATE TABLE b (temp int)").await;
-    let gateway = routes(db.address, &[("a", ""), ("b", "to.columns.tmep = 'json'")])
+    let mut gateway = routes(db.address, &[("a", ""), ("b", "to.columns.tmep = 'json'")])
         .start()
         .await;
     let changes = [
@@ -288,9 +292,83 @@ async fn changes_of_the_table_and_the_route_cost_no_message() {
     db.sql("ALTER TABLE a RENAME m TO other").await;
     send(gateway.mqtt_port, "a", &[r#"{"n": 4, "m": 4}"#]).await;
     expect_status(&gateway, "a", "renamed or dropped").await;
+    gateway.stop().await;
+    gateway.restart().await;
+    expect_status(&gateway, "a", "renamed or dropped").await;
     send(gateway.mqtt_port, "b", &["21"]).await;
     expect_status(&gateway, "b", "has no column").await;
     gateway.reload_with("tmep", "temp").await;
     expect_rows(&db, "TABLE b", &["21"]).await;
     expect_rows(&db, "SELECT n, other FROM a WHERE n = 4", &["4|"]).await;
+}
+
+#[tokio::test]
+async fn generated_key_finds_duplicates_and_a_long_name_its_column() {
+    let long = "boiler_house_2_heat_exchanger_secondary_side_outlet_temperature_degree_c";
+    let columns =
+        format!("doc jsonb, {long} real, k int GENERATED ALWAYS AS ((doc->>'k')::int) STORED");
+    let db = Postgres::start(&format!(
+        "CREATE TABLE named (id serial PRIMARY KEY, {columns} UNIQUE);
+         CREATE TABLE computed (id serial PRIMARY KEY, {columns});
+         CREATE UNIQUE INDEX ON computed (abs(k))"
+    ))
+    .await;
+    let tables = ["named", "computed"];
+    let gateway = routes(db.address, &tables.map(|name| (name, "")))
+        .start()
+        .await;
+    let payloads = [(1, 5), (1, 5), (2, 6), (2, 7)]
+        .map(|(key, value)| format!(r#"{{"doc": {{"k": {key}}}, "{long}": {value}}}"#));
+    for table in tables {
+        send(gateway.mqtt_port, table, &payloads).await;
+        expect_count(&gateway, table, "dead_lettered", 1).await;
+        expect_count(&gateway, table, "duplicates_suppressed", 1).await;
+        let query = format!("SELECT k, {long} FROM {table} ORDER BY k");
+        assert_eq!(db.sql(&query).await, ["1|5", "2|6"]);
+    }
+}
+
+#[tokio::test]
+async fn update_that_a_trigger_suppresses_is_no_insert() {
+    let db = Postgres::start(
+        "CREATE TABLE latest (id serial, k int UNIQUE, a int NOT NULL, b int);
+         CREATE TRIGGER quiet BEFORE UPDATE ON latest
+         FOR EACH ROW EXECUTE FUNCTION suppress_redundant_updates_trigger()",
+    )
+    .await;
+    let gateway = routes(db.address, &[("latest", "to.key = ['k']")])
+        .start()
+        .await;
+    let payloads = [
+        r#"{"k": 1, "a": 1, "b": 1}"#,
+        r#"{"k": 1, "b": 1}"#,
+        r#"{"k": 1, "a": 1}"#,
+        r#"{"k": 2, "a": 2, "b": 2}"#,
+    ];
+    send(gateway.mqtt_port, "latest", &payloads).await;
+    expect_count(&gateway, "latest", "delivered", 4).await;
+    let rows = db.sql("TABLE latest ORDER BY id").await;
+    assert_eq!(rows, ["1|1|1|1", "2|2|2|2"]);
+}
+
+#[tokio::test]
+async fn stamp_of_the_writer_of_a_path_is_not_compared() {
+    let db = Postgres::start("CREATE TABLE t (k int PRIMARY KEY, n int, at timestamptz)").await;
+    let config = broker_table("db", db.address)
+        + r#"[[route]]
+        name = "in"
+        from = { listener = "mqtt", topic = "t" }
+        transform = 'json.merge({"at": received_at})'
+        to = { weida = "/plant" }
+        [[route]]
+        name = "t"
+        from = { weida = "/plant" }
+        to = { broker = "db", table = "t" }"#;
+    let gateway = builder(&config).start().await;
+    send(gateway.mqtt_port, "t", &[r#"{"k": 1, "n": 1}"#]).await;
+    expect_count(&gateway, "t", "delivered", 1).await;
+    let payloads = [r#"{"k": 1, "n": 1}"#, r#"{"k": 1, "n": 2}"#];
+    send(gateway.mqtt_port, "t", &payloads).await;
+    expect_count(&gateway, "t", "duplicates_suppressed", 1).await;
+    expect_count(&gateway, "t", "dead_lettered", 1).await;
 }

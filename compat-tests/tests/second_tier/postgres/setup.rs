@@ -50,6 +50,47 @@ async fn check_suggests_the_sql_that_repairs_each_problem() {
 }
 
 #[tokio::test]
+async fn check_fails_where_the_server_would_take_no_row() {
+    let db = Postgres::start(
+        "CREATE TABLE ruled (k int PRIMARY KEY, n int);
+         CREATE RULE told AS ON INSERT TO ruled DO ALSO NOTIFY inserted;
+         CREATE VIEW summed AS SELECT sum(n) AS n FROM ruled;
+         CREATE TABLE parted (n int) PARTITION BY LIST (n);
+         CREATE SEQUENCE ids; SELECT setval('ids', 2147483647);
+         CREATE TABLE used (id int DEFAULT nextval('ids'), n int);
+         CREATE TABLE timed (id serial, time timestamptz DEFAULT now(), n int, UNIQUE (n, time));
+         CREATE VIEW doubled AS SELECT n * 2 AS twice, n FROM timed",
+    )
+    .await;
+    let failing = [
+        ("ruled", "to.key = 'k'"),
+        ("summed", ""),
+        ("parted", ""),
+        ("used", ""),
+    ];
+    let text = errors(&routes(db.address, &failing));
+    for (route, _) in failing {
+        assert!(text.contains(&format!("route {route}: ")), "{text}");
+    }
+
+    let gateway = routes(db.address, &[("timed", ""), ("doubled", "")]);
+    let report = gateway.stdout_of("check --connect");
+    let (_, advice) = report.split_once("warning").expect(&report);
+    db.sql(
+        advice
+            .split_once("run: ")
+            .unwrap()
+            .1
+            .lines()
+            .next()
+            .unwrap(),
+    )
+    .await;
+    assert!(!gateway.stdout_of("check --connect").contains("warning"));
+    assert_eq!(db.sql("SELECT is_called FROM timed_id_seq").await, ["f"]);
+}
+
+#[tokio::test]
 async fn sslmode_means_verified_tls() {
     let mut db = Postgres::start("CREATE TABLE t (n int)").await;
     let gateway = routes(db.address, &[("t", "")]);

@@ -9,7 +9,7 @@ use weida_engine::config::{Diagnostic, Diagnostics, Severity, Size};
 use weida_engine::engine::RouteSettings;
 use weida_engine::engine::route::ReplyPolicy;
 use weida_engine::{ColumnEvaluator, NameEvaluator, Route, RouteId, Template};
-use weida_expr::{Pipeline, ReplyTransform};
+use weida_expr::{ArrivalStamps, Pipeline, ReplyTransform};
 
 use super::graph::{self, Edge, Vertex};
 use super::guarantee::RouteDraft;
@@ -28,6 +28,8 @@ pub(super) struct Resolved {
     pub(super) templates: Templates,
     pub(super) pipeline: Option<Arc<Pipeline>>,
     pub(super) reply_transform: Option<Arc<ReplyTransform>>,
+    /// What this route and its writers compute from the time of arrival.
+    stamps: ArrivalStamps,
     /// Lacks the fields that need the whole graph, which [`plan`](super::plan) provides.
     pub(super) route: Route,
     /// What the engine gets if memory is ample.
@@ -149,7 +151,8 @@ fn resolve(
     if !reads_headers {
         templates::check_unsent_headers(&draft, out);
     }
-    let route = route(
+    let stamps = arrival_stamps(writers, pipeline.as_deref());
+    let mut route = route(
         &draft,
         writers,
         &templates,
@@ -157,7 +160,9 @@ fn resolve(
         max_bytes,
         out,
     );
+    route.arrival_columns = stamps.columns().to_vec();
     Some(Resolved {
+        stamps,
         settings: draft.settings(&route, own.own_policy()),
         dead_letter_route: dead_letter_route(&draft, writers),
         reply_transform: expressions::compile_reply_transform(&draft, out).map(Arc::new),
@@ -167,6 +172,16 @@ fn resolve(
         pipeline,
         route,
     })
+}
+
+fn arrival_stamps(writers: &[&Resolved], pipeline: Option<&Pipeline>) -> ArrivalStamps {
+    let written = writers.iter().map(|writer| writer.stamps.clone());
+    let received = written.reduce(|all, next| all.shared_with(&next));
+    let received = received.unwrap_or_default();
+    match pipeline {
+        Some(pipeline) => pipeline.arrival_stamps(&received),
+        None => received,
+    }
 }
 
 /// Returns the different origins of the messages that `route` gets from `feeders`, or else its own.
@@ -315,7 +330,7 @@ fn route(
         name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
         response_evaluator: expressions::compile_outcome(draft, out),
         column_evaluator: column_evaluator.map(|pipeline| pipeline as Arc<dyn ColumnEvaluator>),
-        arrival_columns: pipeline.map_or_else(Vec::new, |pipeline| pipeline.arrival_columns()),
+        arrival_columns: Vec::new(),
         topic_mapping: options.topic_mapping,
         add_client_headers: options
             .add_client_headers

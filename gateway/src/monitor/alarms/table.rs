@@ -382,7 +382,7 @@ alarms! {
         "column_lost",
         "A route waits, because its messages have a field whose column was renamed or dropped.",
         "Restore the column. To continue without the field, or after changing the route, run \
-         `weida-gateway reload`. A restart also ends the wait.",
+         `weida-gateway reload`.",
     )
     .lasting(60),
     MessagesDropped = warning(

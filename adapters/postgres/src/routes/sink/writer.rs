@@ -15,8 +15,7 @@ use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use weida_engine::adapter::{Incident, Reloads, RouteEndSpec};
-use weida_engine::message::json::is_json;
+use weida_engine::adapter::{ComponentContext, Incident, Reloads, RouteEndSpec};
 use weida_engine::message::payload::compression;
 use weida_engine::metrics::Gauge;
 use weida_engine::remedy::{CORRECT_EXPRESSION, SEND_JSON, SEND_UNCOMPRESSED};
@@ -26,6 +25,7 @@ use weida_engine::{
 };
 use weida_net::{Disconnect, DisconnectKind, OpenConnection, Progress, SlowStart};
 
+use self::lost_columns::FilledColumnsRow;
 use super::outbox::{Batch, Outbox};
 use super::transaction::{Skipped, Transaction};
 use crate::client::connection::{ANSWER_TIMEOUT, Connection};
@@ -33,6 +33,7 @@ use crate::client::error::{ErrorClass, Failure, READ_ONLY, ServerError, UniqueVi
 use crate::codec::row::{Row, RowError};
 use crate::codec::statement::statements;
 use crate::codec::table::{Index, Mismatch, Table, quote, quote_all};
+use crate::codec::value::ValueError;
 use crate::config::SinkConfig;
 use crate::remedy;
 use crate::state::batch_size::BatchSize;
@@ -80,6 +81,7 @@ pub(crate) struct Writer {
     /// The last table that suited the route, on any connection.
     last_table: Arc<Table>,
     filled: FilledColumns,
+    filled_row: FilledColumnsRow,
     reloaded: watch::Receiver<()>,
     refresh_at: Instant,
     /// The time from which a field without a column causes a refresh.
@@ -100,11 +102,16 @@ impl Writer {
     pub(crate) fn new(
         handle: SinkHandle,
         end: &RouteEndSpec<SinkConfig>,
-        reloads: &Reloads,
+        cx: &ComponentContext,
     ) -> Self {
         handle.set_has_own_window(end.spec.allows_own_window);
         let max_batch_bytes = MAX_BATCH_BYTES.min(end.spec.settings.buffer_bytes / BUFFER_DIVISOR);
         let now = Instant::now();
+        let mut filled = FilledColumns::default();
+        if !cx.is_startup {
+            // The reload that has replaced the route counts like any other.
+            filled.accept_loss();
+        }
         Self {
             handle,
             omissions: Arc::default(),
@@ -112,8 +119,9 @@ impl Writer {
             config: end.config.clone(),
             table: None,
             last_table: Arc::default(),
-            filled: FilledColumns::default(),
-            reloaded: reloads.subscribe(),
+            filled,
+            filled_row: FilledColumnsRow::new(cx, end),
+            reloaded: cx.shared::<Reloads>().subscribe(),
             refresh_at: now,
             recheck_at: now,
             last_received: None,
@@ -157,6 +165,7 @@ impl Writer {
         connection: &mut Connection,
         link: OpenConnection<'_>,
     ) -> Result<Infallible, Disconnect> {
+        self.filled_row.load_once(&mut self.filled).await;
         loop {
             if self.refresh_at <= Instant::now() {
                 tokio::select! {
@@ -164,6 +173,7 @@ impl Writer {
                     disconnect = stop_requested(link) => return Err(disconnect),
                 };
             }
+            self.filled_row.save_changes(&mut self.filled).await;
             self.wait_for_witness().await?;
             let refresh = sleep_until(self.refresh_at);
             let mut reloaded = self.reloaded.clone();
@@ -303,10 +313,16 @@ impl Writer {
         for (delivery, error) in self.outbox.unfit.drain(..) {
             let is_compressed = compression(&delivery.envelope.payload).is_some();
             let advice = match error {
-                RowError::Expression(_) | RowError::NotObject if is_compressed => {
+                RowError::Expression(_) | RowError::NotText | RowError::NotJson(_)
+                    if is_compressed =>
+                {
                     Some(SEND_UNCOMPRESSED)
                 }
-                RowError::NotObject if !is_json(&delivery.envelope.payload) => Some(SEND_JSON),
+                RowError::NotText | RowError::NotJson(_) => Some(SEND_JSON),
+                RowError::Value {
+                    problem: ValueError::UnclearTime(_),
+                    ..
+                } => Some(remedy::READ_TIME),
                 RowError::Expression(_) => Some(CORRECT_EXPRESSION),
                 _ => None,
             };
@@ -473,6 +489,13 @@ impl Writer {
         };
         let batch = self.outbox.pop(1, usize::MAX);
         let (delivery, row) = &batch[0];
+        if error.is_about_value
+            && let Some(position) = row.position_quoted_in(&error.text)
+        {
+            let column = quote(&table.columns[position].name);
+            reason =
+                reason.map_text(|text| format!("{text}; the value is for the column {column}"));
+        }
         if let Some(index) = index.filter(|index| row.fills(index, table)) {
             let transaction = Transaction {
                 connection,
@@ -493,11 +516,6 @@ impl Writer {
                 }
             }
         } else if error.class == ErrorClass::BadValue {
-            if let Some(position) = row.position_quoted_in(&error.text) {
-                let column = quote(&table.columns[position].name);
-                reason =
-                    reason.map_text(|text| format!("{text}; the value is for the column {column}"));
-            }
             self.handle
                 .fail(delivery.id, Outcome::Refused(Refusal::Rejected), reason);
         } else if error.class == ErrorClass::Constraint {

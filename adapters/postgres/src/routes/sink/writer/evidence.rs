@@ -1,4 +1,4 @@
-//! Finds out whether a row that breaks a constraint is at fault, or a change of the table.
+//! Finds out whether a row that breaks a constraint or a limit is at fault, or the table.
 //!
 //! The row is set aside as a *suspect* while later rows are written. If one of those is stored and
 //! the suspect then fails again, it is rejected. Otherwise its failure is uncertain, and the route

@@ -1,0 +1,66 @@
+//! Recognizes the texts from which PostgreSQL (12 to 18) would guess a time.
+
+use super::table::TypeKind;
+
+const MONTHS: [&str; 12] = [
+    "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
+];
+
+/// The reason why the server would guess a time.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum UnclearTime {
+    #[error("the date does not start with a year of four digits, so the server would guess")]
+    YearNotFirst,
+    #[error("the server would misread an offset after `GMT` or `UTC`")]
+    OffsetAfterName,
+}
+
+/// Checks a time, date or time of day.
+pub(super) fn check(text: &str, kind: TypeKind) -> Result<(), UnclearTime> {
+    if has_offset_after_name(text) {
+        return Err(UnclearTime::OffsetAfterName);
+    }
+    let is_year_later = match first_date_digits(text) {
+        Some(1 | 2) => true,
+        // `040326` is a time of day, or a date in any order.
+        Some(6) => kind != TypeKind::TimeOfDay,
+        Some(_) | None => false,
+    };
+    if is_year_later && !names_month(text) {
+        return Err(UnclearTime::YearNotFirst);
+    }
+    Ok(())
+}
+
+/// Checks each time in the literal of a range or an array.
+pub(super) fn check_each(literal: &str, kind: TypeKind) -> Result<(), UnclearTime> {
+    let mut times = literal.split([',', '[', ']', '(', ')', '{', '}', '"']);
+    times.try_for_each(|time| check(time, kind))
+}
+
+/// The server takes `GMT+0100` for a POSIX time zone, which is 100 hours west of Greenwich.
+fn has_offset_after_name(text: &str) -> bool {
+    let is_name =
+        |word: &[u8]| word.eq_ignore_ascii_case(b"GMT") || word.eq_ignore_ascii_case(b"UTC");
+    let words = text.as_bytes().windows(3).enumerate();
+    words.filter(|(_, word)| is_name(word)).any(|(at, _)| {
+        // `Etc/GMT+1` is the name of a zone.
+        let is_zone = text[..at].ends_with('/');
+        let after = text[at + 3..].trim_start();
+        !is_zone && after.starts_with(['+', '-'])
+    })
+}
+
+/// Returns the length of the first number that is no part of a clock time, an offset or a name.
+fn first_date_digits(text: &str) -> Option<usize> {
+    text.split([' ', '\t', ',']).find_map(|word| {
+        let digits = word.bytes().take_while(u8::is_ascii_digit).count();
+        (digits > 0 && !word[digits..].starts_with(':')).then_some(digits)
+    })
+}
+
+fn names_month(text: &str) -> bool {
+    let words = text.split(|char: char| !char.is_ascii_alphabetic() && char != '/');
+    let mut starts = words.flat_map(|word| word.trim_start_matches('/').get(..3));
+    starts.any(|start| MONTHS.iter().any(|month| start.eq_ignore_ascii_case(month)))
+}
