@@ -1,7 +1,18 @@
 //! Reads the limits of memory, disk and open files that the operating system sets for this process.
 
+use std::cmp::Reverse;
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
+
+/// The files and line labels of the memory limits in cgroup v1. On AWS Fargate, the limit belongs to a
+/// group that the container cannot see, and shows only as `hierarchical_memory_limit`.
+const V1_LIMITS: [(&str, &str); 2] = [
+    ("memory.limit_in_bytes", ""),
+    ("memory.stat", "hierarchical_memory_limit "),
+];
+/// The same for cgroup v2. Linux throttles a group above `memory.high`, which is systemd's
+/// `MemoryHigh=`.
+const V2_LIMITS: [(&str, &str); 2] = [("memory.max", ""), ("memory.high", "")];
 
 /// Returns the memory of the machine, or the limit of the control group if that is lower.
 pub(super) fn memory() -> Option<u64> {
@@ -65,19 +76,21 @@ fn read_column(file: impl AsRef<Path>, label: &str, index: usize) -> Option<u64>
 fn lowest_group(groups: &str, mount: &Path) -> Option<ControlGroup> {
     let lowest = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        let file = match controllers {
-            "" => "memory.max",
-            v1 if v1.split(',').any(|name| name == "memory") => "memory.limit_in_bytes",
+        let sources = match controllers {
+            "" => V2_LIMITS,
+            v1 if v1.split(',').any(|name| name == "memory") => V1_LIMITS,
             _ => return None,
         };
         let ancestors = Path::new(group.trim_start_matches('/')).ancestors();
         let limited = ancestors.filter_map(|group| {
             let folder = mount.join(controllers).join(group);
             // A group without a limit has `max`, which does not parse.
-            let limit = read_column(folder.join(file), "", 0)?;
+            let limits = sources.map(|(file, label)| read_column(folder.join(file), label, 0));
+            let limit = limits.into_iter().flatten().min()?;
             Some(ControlGroup { limit, folder })
         });
-        limited.min_by_key(|group| group.limit)
+        // Of equal limits, this takes the outermost, whose group counts all sockets that share it.
+        limited.max_by_key(|group| Reverse(group.limit))
     };
     groups
         .lines()
@@ -100,6 +113,18 @@ mod tests {
             ("slice/free/memory.stat", "sock 5\n"),
             ("memory/memory.kmem.tcp.usage_in_bytes", "70\n"),
             ("memory/memory.limit_in_bytes", "700\n"),
+            ("slice/throttled/memory.max", "400\n"),
+            ("slice/throttled/memory.high", "200\n"),
+            ("slice/small/memory.high", "max\n"),
+            ("memory/task/memory.limit_in_bytes", "9223372036854771712\n"),
+            (
+                "memory/task/memory.stat",
+                "rss 1\nhierarchical_memory_limit 600\n",
+            ),
+            (
+                "memory/child/memory.stat",
+                "hierarchical_memory_limit 700\n",
+            ),
         ] {
             let file = mount.path().join(file);
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
@@ -108,7 +133,10 @@ mod tests {
         for (groups, limit) in [
             ("0::/slice/small\n", Some((300, None))),
             ("0::/slice/free\n", Some((500, Some(50)))),
+            ("0::/slice/throttled\n", Some((200, None))),
             ("0::/\n", None),
+            ("4:memory:/task\n", Some((600, None))),
+            ("4:memory:/child\n", Some((700, Some(70)))),
             (
                 "5:cpu:/slice\n4:memory:/docker/7\n0::/\n",
                 Some((700, Some(70))),
