@@ -15,11 +15,11 @@ use weida_engine::{GatewayId, Route, Template};
 use weida_net::{Disconnect, DisconnectKind};
 
 use crate::client::{
-    ApiError, ConnectionContext, ConsumerSpec, JetStreamApi, LibraryConnection, RequestError,
-    ServerDetails, reason,
+    ApiError, ConnectionContext, ConsumerSpec, JetStreamApi, LibraryConnection, MirrorOrigin,
+    RequestError, ServerDetails, is_at_stream_limit, reason, stated_limit, unusable_setting,
 };
 use crate::codec::{Subject, overlap};
-use crate::config::{SinkConfig, SourceConfig, Target};
+use crate::config::{SinkConfig, SourceConfig, Start, Target};
 use crate::metrics::BrokerMetrics;
 use crate::{NATS, NatsAdapter};
 
@@ -136,7 +136,7 @@ impl ServerChecker {
             }
             Target::Put { bucket } => (
                 format!("bucket `{bucket}`"),
-                self.check_bucket(&bucket).await,
+                self.check_writable_bucket(&bucket).await,
             ),
             Target::Stream { stream, .. } => {
                 let found = self.check_sink_stream(&stream, &endpoint.spec.route).await;
@@ -196,11 +196,34 @@ impl ServerChecker {
     async fn check_bucket(&self, name: &str) -> Result<CheckResult, ApiError> {
         Ok(match self.stream_config(&format!("KV_{name}")).await? {
             Some(_) => Ok(format!("bucket `{name}` exists")),
-            None => check_failure(
-                format!("bucket `{name}` does not exist"),
-                format!("create it with `nats kv add {name}`, or correct `bucket`"),
-            ),
+            None => missing_bucket(name),
         })
+    }
+
+    /// Checks the bucket that stores a write, which for a mirror is its origin.
+    async fn check_writable_bucket(&self, name: &str) -> Result<CheckResult, ApiError> {
+        let Some(config) = self.stream_config(&format!("KV_{name}")).await? else {
+            return Ok(missing_bucket(name));
+        };
+        let object = format!("bucket `{name}`");
+        let Some(origin) = MirrorOrigin::of(&config) else {
+            return Ok(check_writable(&object, &config));
+        };
+        let api = match origin.api_prefix {
+            Some(prefix) => JetStreamApi::new(self.api.client.clone(), prefix),
+            None => self.api.clone(),
+        };
+        let object = format!("bucket `{}`, the origin of {object},", origin.bucket());
+        let endpoint = format!("STREAM.INFO.{}", origin.stream);
+        match api.request(&endpoint, &json!({})).await {
+            Ok(info) => Ok(check_writable(&object, &info["config"])),
+            Err(error @ ApiError::Request(RequestError::Denied)) => Err(error),
+            Err(error) => Ok(check_failure(
+                format!("{object} cannot be reached: {error}"),
+                "a mirror takes no writes; make its origin reachable, or correct `bucket`"
+                    .to_owned(),
+            )),
+        }
     }
 
     async fn check_sink_stream(&self, name: &str, route: &Route) -> Result<CheckResult, ApiError> {
@@ -232,19 +255,93 @@ impl ServerChecker {
             });
         Ok(match uncaptured_subject_error(name, &stream, &published) {
             Some(error) if !captures_some => Err(error),
-            _ => Ok(format!("stream `{name}` exists")),
+            _ => check_writable(&format!("stream `{name}`"), &stream),
         })
     }
 
-    /// Returns another consumer of the route's subjects, if the user may list them.
-    async fn competing_consumer(&self, spec: &ConsumerSpec) -> Option<String> {
-        let request = format!("CONSUMER.LIST.{}", spec.stream);
-        let list = self.api.request(&request, &json!({})).await.ok()?;
-        list["consumers"].as_array()?.iter().find_map(|consumer| {
-            let name = consumer["name"].as_str()?;
-            let competes = spec.competes_with(name, &consumer["config"]);
-            competes.then(|| name.to_owned())
-        })
+    /// Checks that the gateway can create a stream, as far as the user may ask.
+    async fn check_new_stream(&self, name: &str, subjects: &[String]) -> CheckResult {
+        for subject in subjects {
+            let query = json!({ "subject": subject });
+            let names = self.api.request("STREAM.NAMES", &query).await;
+            if let Some(other) = names.unwrap_or_default()["streams"][0].as_str() {
+                return check_failure(
+                    format!(
+                        "stream `{name}` cannot be created, because stream `{other}` has subjects of {subject:?}"
+                    ),
+                    "change `stream_subjects`, or read that stream".to_owned(),
+                );
+            }
+        }
+        let account = self.api.request("INFO", &json!({})).await;
+        if account.is_ok_and(|account| is_at_stream_limit(&account)) {
+            return check_failure(
+                format!("stream `{name}` cannot be created, because the account is at its limit"),
+                "raise the account's `max_streams`, or delete unused streams".to_owned(),
+            );
+        }
+        Ok(format!(
+            "stream `{name}` does not exist yet; the gateway will create it"
+        ))
+    }
+
+    /// Checks that the stream has a usable consumer for the route, or admits a new one. It passes if
+    /// the user may not list the consumers.
+    async fn check_stream_consumers(
+        &self,
+        spec: &ConsumerSpec,
+        stream: &Value,
+    ) -> Result<(), ComponentError> {
+        let name = &spec.stream;
+        let request = format!("CONSUMER.LIST.{name}");
+        let list = self
+            .api
+            .request(&request, &json!({}))
+            .await
+            .unwrap_or_default();
+        let Some(consumers) = list["consumers"].as_array() else {
+            return Ok(());
+        };
+        let fail = |message: String, help: &str| {
+            Err(ComponentError::new(message).with_help(help.to_owned()))
+        };
+        let is_work_queue = stream["retention"] == "workqueue";
+        let mut has_own = false;
+        for consumer in consumers {
+            let other = consumer["name"].as_str().unwrap_or_default();
+            if is_work_queue && spec.competes_with(other, &consumer["config"]) {
+                return fail(
+                    format!(
+                        "stream `{name}` is a work queue, and consumer {other:?} has its subjects"
+                    ),
+                    "delete that consumer, or name it in `from.consumer`",
+                );
+            }
+            if spec.may_own(other) {
+                has_own = true;
+                check_usable(spec, other, &consumer["config"])?;
+            }
+        }
+        let is_complete = list["total"] == consumers.len();
+        if has_own || !is_complete || !spec.config.manages_consumer() {
+            return Ok(());
+        }
+        if stated_limit(&stream["max_consumers"]).is_some_and(|max| consumers.len() as u64 >= max) {
+            return fail(
+                format!("stream `{name}` admits no further consumer"),
+                "raise its `max_consumers`, or delete unused consumers",
+            );
+        }
+        // nats-server 2.9 to 2.15 refuses to create such a consumer.
+        if is_work_queue && spec.config.start == Start::New {
+            return fail(
+                format!(
+                    "stream `{name}` is a work queue, whose consumers start at the first message"
+                ),
+                "remove `start` from `from`",
+            );
+        }
+        Ok(())
     }
 
     async fn check_consumer(&self, spec: &ConsumerSpec) -> Result<CheckResult, ApiError> {
@@ -272,9 +369,7 @@ impl ServerChecker {
                     ),
                 )
             } else {
-                Ok(format!(
-                    "stream `{name}` does not exist yet; the gateway will create it"
-                ))
+                self.check_new_stream(name, &declared).await
             });
         };
         if !declared.is_empty() && stream["subjects"] != json!(declared) {
@@ -291,13 +386,8 @@ impl ServerChecker {
         {
             return Ok(Err(error));
         }
-        if stream["retention"] == "workqueue"
-            && let Some(other) = self.competing_consumer(spec).await
-        {
-            return Ok(check_failure(
-                format!("stream `{name}` is a work queue, and consumer {other:?} has its subjects"),
-                "delete that consumer, or name it in `from.consumer`".to_owned(),
-            ));
+        if let Err(error) = self.check_stream_consumers(spec, &stream).await {
+            return Ok(Err(error));
         }
         let Some(consumer) = &config.consumer else {
             return Ok(Ok(format!(
@@ -321,6 +411,9 @@ impl ServerChecker {
                 )
             });
         };
+        if let Err(error) = check_usable(spec, consumer, &found) {
+            return Ok(Err(error));
+        }
         let Some(difference) = spec.difference(&found) else {
             return Ok(Ok(format!("{object} exists")));
         };
@@ -338,6 +431,48 @@ impl ServerChecker {
             ),
         })
     }
+}
+
+/// Fails if the route cannot read the consumer `name`, even after it has updated it.
+fn check_usable(spec: &ConsumerSpec, name: &str, config: &Value) -> Result<(), ComponentError> {
+    let mut config = config.clone();
+    if let Some(settings) = config.as_object_mut()
+        && spec.config.manages_consumer()
+        && spec.config.ack_wait.is_some()
+    {
+        settings.remove("ack_wait");
+        settings.remove("backoff");
+    }
+    let Some(setting) = unusable_setting(&config) else {
+        return Ok(());
+    };
+    let message = format!("consumer `{name}` of stream `{}`: {setting}", spec.stream);
+    let help = "change that setting, or name another consumer in `from.consumer`";
+    Err(ComponentError::new(message).with_help(help))
+}
+
+/// Checks that a stream with this configuration stores and acknowledges messages.
+fn check_writable(object: &str, config: &Value) -> CheckResult {
+    if config["no_ack"] == true {
+        check_failure(
+            format!("{object} has `no_ack`, and confirms no message"),
+            "turn `no_ack` off, or publish to core subjects without `expect_stream`".to_owned(),
+        )
+    } else if config["sealed"] == true {
+        check_failure(
+            format!("{object} is sealed, and accepts no message"),
+            "write to another one".to_owned(),
+        )
+    } else {
+        Ok(format!("{object} exists"))
+    }
+}
+
+fn missing_bucket(name: &str) -> CheckResult {
+    check_failure(
+        format!("bucket `{name}` does not exist"),
+        format!("create it with `nats kv add {name}`, or correct `bucket`"),
+    )
 }
 
 fn check_failure(message: String, help: String) -> CheckResult {

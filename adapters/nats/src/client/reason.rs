@@ -32,6 +32,10 @@ pub(crate) const NO_HEADERS: Disconnect =
 pub(crate) const NO_INBOX: Disconnect =
     misconfigured("no permission to subscribe to the reply inbox")
         .with_remedy("Allow it on the server, or change `nats.inbox_prefix`.");
+pub(crate) const NO_ACK: Disconnect =
+    misconfigured("the stream has no_ack, and confirms no message")
+        .with_retry(Retry::Backoff)
+        .with_remedy("Turn `no_ack` off, or publish to core subjects without `expect_stream`.");
 pub(crate) const REFUSED: Disconnect =
     Disconnect::new(Handshake, "the server refused the connection");
 pub(crate) const LAME_DUCK: Disconnect =

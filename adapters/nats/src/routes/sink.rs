@@ -7,17 +7,21 @@
 //! | `inbox` | the inbox for replies to publishes |
 //! | `lookup` | compares resent values with a bucket |
 //! | `outbox` | unsent and unconfirmed deliveries of a publisher |
+//! | `owners` | keeps messages out of other streams |
 //! | `publisher` | publishes to subjects, streams and buckets |
 //! | `stream` | handles the acknowledgements of a stream or bucket |
 //! | `requester` | sends requests and gets values from a bucket |
+//! | `resends` | keeps the newest message last when a stream discards duplicates |
 
 mod bucket;
 mod encode;
 mod inbox;
 mod lookup;
 mod outbox;
+mod owners;
 mod publisher;
 mod requester;
+mod resends;
 mod stream;
 
 use weida_engine::adapter::{ComponentContext, RouteEndSpec};

@@ -27,7 +27,7 @@ pub(crate) struct PullOptions {
     pub(crate) batch: u32,
     /// How long the server keeps a request.
     pub(crate) expires: Duration,
-    /// The interval of idle heartbeats.
+    /// The longest interval of idle heartbeats.
     pub(crate) heartbeat: Duration,
 }
 
@@ -99,6 +99,10 @@ impl PullTracker {
             last_activity: now,
             grace: None,
         }
+    }
+
+    pub(crate) const fn options(&self) -> PullOptions {
+        self.options
     }
 
     /// Returns the number of requested messages that have not arrived.
@@ -247,10 +251,11 @@ impl PullTracker {
                         Some("Stop its other clients, or use one with a higher `max_waiting`."),
                     )
                 } else {
-                    StatusAction::Fail(
+                    // The limit was lowered after the route had read it.
+                    StatusAction::Rebind(
                         "the pull request exceeds the consumer's max_batch, max_bytes or \
                          max_expires",
-                        Some("Raise or remove that limit of the consumer."),
+                        None,
                     )
                 }
             }
@@ -429,8 +434,7 @@ mod tests {
         };
         let is_fail = |action| matches!(action, StatusAction::Fail(..));
         let is_rebind = |action| matches!(action, StatusAction::Rebind(..));
-        let exceeded = action(409, "Exceeded MaxRequestBatch of 5");
-        assert!(matches!(exceeded, StatusAction::Fail(_, Some(_))));
+        assert!(is_rebind(action(409, "Exceeded MaxRequestBatch of 5")));
         assert!(is_fail(action(409, "Consumer is push based")));
         assert!(is_fail(action(400, "Bad Request")));
         assert!(is_rebind(action(409, "Exceeded MaxWaiting")));

@@ -20,7 +20,7 @@ with_both! {
 }
 
 /// Returns each result as `ok: FOUND` or `error: MESSAGE; HELP`.
-async fn probe(
+pub(crate) async fn probe(
     broker: &Table,
     sources: Vec<TestEndpoint>,
     sinks: Vec<TestEndpoint>,
@@ -34,7 +34,7 @@ async fn probe(
 }
 
 #[track_caller]
-fn assert_results(results: &[String], expected: &[(&str, &str)]) {
+pub(crate) fn assert_results(results: &[String], expected: &[(&str, &str)]) {
     assert_eq!(results.len(), expected.len(), "{results:#?}");
     for (result, (kind, text)) in results.iter().zip(expected) {
         assert!(
@@ -44,7 +44,7 @@ fn assert_results(results: &[String], expected: &[(&str, &str)]) {
     }
 }
 
-fn sink_publishing_to(subject: &str, name: &str) -> TestEndpoint {
+pub(crate) fn sink_publishing_to(subject: &str, name: &str) -> TestEndpoint {
     let mut sink = stream_sink("out", stream(name));
     sink.spec.route.topic = Template::parse(subject, &NATS).unwrap();
     sink

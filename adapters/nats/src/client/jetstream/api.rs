@@ -3,6 +3,8 @@
 //! They do not go through async-nats's `jetstream::Context`, which reports a missing permission as a
 //! timeout.
 
+use std::borrow::Cow;
+
 use async_nats::jetstream::ErrorCode;
 use serde::Deserialize;
 use serde_json::Value;
@@ -91,9 +93,6 @@ impl ApiError {
             ErrorCode::MAXIMUM_STREAMS_LIMIT => {
                 "Raise the account's `max_streams`, or delete unused streams."
             }
-            ErrorCode::STREAM_NOT_MATCH => {
-                "Correct `expect_stream`, because another stream has this subject."
-            }
             ErrorCode::STREAM_SEALED => {
                 "Write to another stream, because a sealed one accepts no messages."
             }
@@ -169,21 +168,36 @@ pub(crate) fn parse_response(payload: &[u8]) -> Result<Value, ApiError> {
     }
 }
 
-/// Parses a publish acknowledgement, and returns whether the message was a duplicate.
-pub(crate) fn parse_pub_ack(payload: &[u8]) -> Result<bool, ApiError> {
+/// The acknowledgement of a message that a stream has stored.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct PubAck<'a> {
+    pub(crate) stream: Cow<'a, str>,
+    /// The stream sequence of the message. For a duplicate, it is that of the first copy.
+    pub(crate) seq: u64,
+    pub(crate) is_duplicate: bool,
+}
+
+/// Parses the response to a publish.
+pub(crate) fn parse_pub_ack(payload: &[u8]) -> Result<PubAck<'_>, ApiError> {
     #[derive(Deserialize)]
-    struct PubAck {
-        // Absent if the reply is not from a stream.
+    struct Response<'a> {
+        #[serde(default, borrow)]
+        stream: Cow<'a, str>,
         seq: Option<u64>,
         #[serde(default)]
         duplicate: bool,
         error: Option<ErrorBody>,
     }
-    let ack: PubAck = serde_json::from_slice(payload).map_err(|_| ApiError::Malformed)?;
+    let ack: Response<'_> = serde_json::from_slice(payload).map_err(|_| ApiError::Malformed)?;
     match (ack.error, ack.seq) {
         (Some(error), _) => Err(error.into()),
-        (None, Some(_)) => Ok(ack.duplicate),
-        (None, None) => Err(ApiError::Malformed),
+        (None, Some(seq)) if !ack.stream.is_empty() => Ok(PubAck {
+            stream: ack.stream,
+            seq,
+            is_duplicate: ack.duplicate,
+        }),
+        // The reply is not from a stream.
+        (None, _) => Err(ApiError::Malformed),
     }
 }
 
@@ -214,10 +228,10 @@ mod tests {
 
     #[test]
     fn publish_acknowledgement_is_parsed() {
-        let read = |text: &str| parse_pub_ack(text.as_bytes());
+        let read = |text: &str| parse_pub_ack(text.as_bytes()).map(|ack| ack.is_duplicate);
         assert_eq!(read(r#"{"stream":"S","seq":7,"domain":"x"}"#), Ok(false));
         assert_eq!(read(r#"{"stream":"S","seq":7,"duplicate":true}"#), Ok(true));
-        for text in ["", "+OK", "{}", r#"{"answer":"seq"}"#] {
+        for text in ["", "+OK", "{}", r#"{"answer":"seq"}"#, r#"{"seq":7}"#] {
             assert_eq!(read(text), Err(ApiError::Malformed), "{text}");
         }
         let full = r#"{"error":{"code":503,"err_code":10077,"description":"full"},"seq":0}"#;

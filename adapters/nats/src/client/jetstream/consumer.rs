@@ -12,7 +12,7 @@ use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy};
 use async_nats::jetstream::{ErrorCode, consumer, stream};
 use serde_json::{Map, Value, json};
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 use weida_engine::adapter::RouteEndSpec;
 use weida_engine::adapter::source_state::{SourceState, default_name};
 use weida_engine::engine::Ordering;
@@ -21,12 +21,13 @@ use weida_engine::{ConnectionState, GatewayId, Reason, SourceHandle};
 use weida_net::Disconnect;
 
 use super::api::{ApiError, JetStreamApi};
+use super::limits::{create_stream_within_limits, put_consumer_within_limits, stated_limit};
 use super::stored::parse_time;
 use crate::client::server_details::ServerDetails;
 use crate::client::{RequestError, reason};
 use crate::codec::{Subject, covers, is_literal, overlap};
 use crate::config::{SourceConfig, Start};
-use crate::state::ConsumerState;
+use crate::state::{ConsumerState, PullOptions};
 
 /// How often a route checks that no other client has changed the filter of a named consumer.
 const FILTER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -86,18 +87,22 @@ impl ConsumerSpec {
         Some(SourceState::AtBroker(consumer))
     }
 
-    /// Returns whether the consumer `name` with this configuration is not the route's, and reads some
-    /// of its subjects. The gateway's ID need not be known.
-    pub(crate) fn competes_with(&self, name: &str, config: &Value) -> bool {
-        let may_be_own = match &self.config.consumer {
+    /// Returns whether the consumer `name` may be the route's. The gateway's ID need not be known.
+    pub(crate) fn may_own(&self, name: &str) -> bool {
+        match &self.config.consumer {
             Some(own) => own == name,
             None => without_gateway_id(name)
                 .is_some_and(|route| Some(route) == without_gateway_id(&self.name)),
-        };
+        }
+    }
+
+    /// Returns whether the consumer `name` with this configuration is not the route's, and reads some
+    /// of its subjects.
+    pub(crate) fn competes_with(&self, name: &str, config: &Value) -> bool {
         let others = filter_subjects(config);
         let is_read = |filter: &Subject| others.iter().any(|other| overlap(other, filter.as_str()));
         // No filter stands for the whole stream.
-        !may_be_own
+        !self.may_own(name)
             && (others.is_empty() || self.filters.is_empty() || self.filters.iter().any(is_read))
     }
 
@@ -170,9 +175,20 @@ pub(crate) struct BoundConsumer {
     pub(crate) max_deliver: Option<u64>,
     /// The largest `max_bytes` that a pull request may have. With 0, no request has one.
     pub(crate) max_request_bytes: usize,
+    /// The most messages that one pull request may ask for, or can bring.
+    max_batch: u32,
+    /// The longest time that a pull request may wait.
+    max_expires: Duration,
 }
 
 impl BoundConsumer {
+    /// Returns the options for pull requests of up to `batch` messages, within the consumer's limits.
+    pub(crate) fn pull_options(&self, batch: u32) -> PullOptions {
+        let mut options = PullOptions::new(batch.min(self.max_batch));
+        options.expires = options.expires.min(self.max_expires);
+        options
+    }
+
     /// Builds the acknowledgement subject of a message that was not delivered to this client. The
     /// server finds the message by `seq` and only checks that `consumer_seq` is in range.
     pub(crate) fn ack_subject(&self, delivered: u64, seq: u64, consumer_seq: u64) -> String {
@@ -217,8 +233,8 @@ fn pause_reason(spec: &ConsumerSpec, info: &Value) -> Option<Reason> {
     })
 }
 
-/// Reports the consumer's lag and pauses to `route`. Returns when another client has changed the
-/// filter of a named consumer. Cancel safe.
+/// Reports the consumer's lag and pauses to `route`. Returns when another client has made the
+/// consumer unusable, or has changed the filter of a named one. Cancel safe.
 ///
 /// If messages wait for a consumer with a filter, calls `on_backlog` with its state and then the
 /// stream's last sequence. The next call follows when it has delivered as many messages.
@@ -251,6 +267,9 @@ pub(crate) async fn watch_consumer(
             route.set_state(ConnectionState::Reconnecting(pause));
         } else if std::mem::take(&mut was_paused) {
             route.set_state(ConnectionState::Connected);
+        }
+        if let Some(setting) = unusable_setting(config(&info)) {
+            return unsuitable(setting);
         }
         if is_named && let Err(disconnect) = spec.check_filter_unchanged(config(&info)) {
             return disconnect;
@@ -321,7 +340,17 @@ pub(crate) async fn bind_consumer(
         Err(error) => return Err(error.into()),
     };
     let Some(mut difference) = difference(&required, config(&existing), spec) else {
-        return to_bound_consumer(spec, consumer, config(&existing));
+        let pending = config(&existing)["max_ack_pending"].as_i64();
+        if was_created || !spec.config.manages_consumer() || is_ack_pending_ok(pending, spec) {
+            return to_bound_consumer(stream, consumer, config(&existing));
+        }
+        // The route works with a low `max_ack_pending`, which may be all that the server allows.
+        let raised = updated_config(&existing, &required, spec);
+        if let Err(error) = put_consumer(api, stream, consumer, &raised).await {
+            debug!(%error, stream, consumer, "failed to raise max_ack_pending");
+        }
+        let updated = api.request(&info_endpoint, &json!({})).await?;
+        return to_bound_consumer(stream, consumer, config(&updated));
     };
     if was_created {
         // Delete the consumer that was just created, so that nothing uses its wrong configuration.
@@ -361,7 +390,7 @@ pub(crate) async fn bind_consumer(
                 let updated = api.request(&info_endpoint, &json!({})).await?;
                 warn_of_filter_change(spec, &existing, &updated);
                 if self::difference(&required, config(&updated), spec).is_none() {
-                    return to_bound_consumer(spec, consumer, config(&updated));
+                    return to_bound_consumer(stream, consumer, config(&updated));
                 }
             }
             // 503 is a cluster without a leader.
@@ -371,11 +400,15 @@ pub(crate) async fn bind_consumer(
             Err(error) => return Err(error.into()),
         }
     }
+    Err(unsuitable(&difference))
+}
+
+fn unsuitable(difference: &str) -> Disconnect {
     let message = "the consumer's configuration does not match the route";
     let remedy = "Change that setting of the consumer, or name another one in `from.consumer`.";
-    Err(reason::misconfigured(message)
-        .with_detail(&difference)
-        .with_remedy(remedy))
+    reason::misconfigured(message)
+        .with_detail(difference)
+        .with_remedy(remedy)
 }
 
 /// Logs an update of the filter that can skip messages or affect the consumer's other clients.
@@ -504,7 +537,7 @@ async fn put_consumer(
 ) -> Result<Value, ApiError> {
     let request = json!({ "stream_name": stream, "config": config });
     let endpoint = format!("CONSUMER.DURABLE.CREATE.{stream}.{consumer}");
-    api.request(&endpoint, &request).await
+    put_consumer_within_limits(api, &endpoint, request).await
 }
 
 /// Returns the existing configuration with the route's keys applied, because an update must contain
@@ -574,8 +607,7 @@ async fn ensure_stream(api: &JetStreamApi, spec: &ConsumerSpec) -> Result<(), Di
                 num_replicas: 1,
                 ..stream::Config::default()
             };
-            api.request(&format!("STREAM.CREATE.{stream}"), &json!(settings))
-                .await?
+            create_stream_within_limits(api, stream, json!(settings)).await?
         }
         Err(error) => return Err(error.into()),
     };
@@ -613,34 +645,60 @@ fn difference(
             return Some(format!("{key} is {actual}, expected {value}"));
         }
     }
-    let pending = actual.get("max_ack_pending").and_then(Value::as_i64);
-    if is_ack_pending_ok(pending, spec) {
+    let pending = actual.get("max_ack_pending").and_then(Value::as_i64)?;
+    (spec.in_flight == 1 && pending != 1)
+        .then(|| format!("max_ack_pending is {pending}, but ordered delivery requires 1"))
+}
+
+/// Describes a setting of a consumer with which no route can read it.
+pub(crate) fn unusable_setting(config: &Value) -> Option<&'static str> {
+    let has_groups = config["priority_groups"].get(0).is_some();
+    let problem = if config["headers_only"] == true {
+        // nats-server 2.9 to 2.15 then delivers empty messages, and a work queue would delete their
+        // payloads when the route acknowledges them.
+        "it has headers_only, and delivers no payloads"
+    } else if has_groups {
+        // Since 2.11, nats-server rejects a pull request that names none of them.
+        "it has priority_groups, which the gateway does not support"
+    } else if redelivery_waits(config).0 < Duration::from_secs(1) {
+        // Progress acknowledgements could not be sent often enough.
+        "its ack_wait and backoff intervals must be at least 1 s"
+    } else {
         return None;
-    }
-    let pending = pending.unwrap_or(0);
-    let needed = spec.config.batch.as_u32().min(spec.in_flight);
-    Some(match spec.in_flight {
-        1 => format!("max_ack_pending is {pending}, but ordered delivery requires 1"),
-        _ => format!("max_ack_pending is {pending}, below the batch size of {needed}"),
-    })
+    };
+    Some(problem)
+}
+
+/// Returns the shortest and the longest time after which a consumer redelivers a message.
+fn redelivery_waits(config: &Value) -> (Duration, Duration) {
+    let backoff = config.get("backoff").and_then(Value::as_array);
+    let waits = backoff.into_iter().flatten().chain(config.get("ack_wait"));
+    let waits = waits.filter_map(stated_limit);
+    let wait = |nanos: Option<u64>| Duration::from_nanos(nanos.unwrap_or(30_000_000_000));
+    (wait(waits.clone().min()), wait(waits.max()))
+}
+
+/// Returns the most messages to ask for in one pull request. nats-server 2.9 to 2.15 writes its own
+/// `max_request_batch` into each consumer's `max_batch`.
+fn max_batch(config: &Value) -> u32 {
+    let limits = ["max_batch", "max_ack_pending"].map(|key| stated_limit(&config[key]));
+    let lowest = limits.into_iter().flatten().min();
+    lowest.map_or(u32::MAX, |limit| u32::try_from(limit).unwrap_or(u32::MAX))
+}
+
+fn max_expires(config: &Value) -> Duration {
+    stated_limit(&config["max_expires"]).map_or(Duration::MAX, Duration::from_nanos)
 }
 
 fn to_bound_consumer(
-    spec: &ConsumerSpec,
+    stream: &str,
     name: &str,
     actual: &Value,
 ) -> Result<BoundConsumer, Disconnect> {
-    let backoff = actual.get("backoff").and_then(Value::as_array);
-    let waits = backoff.into_iter().flatten().chain(actual.get("ack_wait"));
-    let waits = waits.filter_map(Value::as_u64).filter(|wait| *wait > 0);
-    let wait = |nanos: Option<u64>| Duration::from_nanos(nanos.unwrap_or(30_000_000_000));
-    let ack_wait = wait(waits.clone().min());
-    let longest_wait = wait(waits.max());
-    if ack_wait < Duration::from_secs(1) {
-        // Progress acknowledgements could not be sent often enough.
-        let message = "the consumer's ack_wait and backoff intervals must be at least 1 s";
-        return Err(reason::misconfigured(message));
+    if let Some(setting) = unusable_setting(actual) {
+        return Err(unsuitable(setting));
     }
+    let (ack_wait, longest_wait) = redelivery_waits(actual);
     let max_deliver = actual.get("max_deliver").and_then(Value::as_u64);
     let max_request_bytes = actual.get("max_bytes").and_then(Value::as_u64);
     let max_request_bytes = max_request_bytes.and_then(|bytes| usize::try_from(bytes).ok());
@@ -653,12 +711,14 @@ fn to_bound_consumer(
             .unwrap_or(usize::MAX)
     };
     Ok(BoundConsumer {
-        stream: spec.stream.clone(),
+        stream: stream.into(),
         name: name.into(),
         ack_wait,
         longest_wait,
         max_deliver: max_deliver.filter(|max_deliver| *max_deliver > 0),
         max_request_bytes,
+        max_batch: max_batch(actual),
+        max_expires: max_expires(actual),
     })
 }
 
@@ -685,9 +745,8 @@ pub(crate) async fn create_watch_consumer(
         ..consumer::Config::default()
     };
     let request = json!({ "stream_name": stream, "config": config });
-    let created = api
-        .request(&format!("CONSUMER.CREATE.{stream}"), &request)
-        .await?;
+    let endpoint = format!("CONSUMER.CREATE.{stream}");
+    let created = put_consumer_within_limits(api, &endpoint, request).await?;
     let actual = self::config(&created).get("filter_subject");
     if actual.and_then(Value::as_str) != Some(filter.as_str()) {
         return Err(reason::misconfigured(
@@ -705,6 +764,8 @@ pub(crate) async fn create_watch_consumer(
         longest_wait: Duration::from_secs(30),
         max_deliver: None,
         max_request_bytes: usize::MAX,
+        max_batch: max_batch(self::config(&created)),
+        max_expires: max_expires(self::config(&created)),
     })
 }
 
@@ -766,10 +827,6 @@ mod tests {
                 json!({ "ack_policy": "explicit", "deliver_subject": "d" }),
                 "push consumer",
             ),
-            (
-                json!({ "ack_policy": "explicit", "max_ack_pending": 10 }),
-                "below the batch",
-            ),
             (Value::Null, "ack_policy"),
         ] {
             assert!(
@@ -810,7 +867,7 @@ mod tests {
                 .contains("max_deliver")
         );
         assert_eq!(
-            to_bound_consumer(&max_deliver, "weida", &actual)
+            to_bound_consumer("ORDERS", "weida", &actual)
                 .unwrap()
                 .ack_wait,
             Duration::from_secs(30)
@@ -818,7 +875,7 @@ mod tests {
         let backoff = [5_000_000_000u64, 2_000_000_000];
         let waits = json!({ "ack_wait": backoff[0], "backoff": backoff });
         assert_eq!(
-            to_bound_consumer(&max_deliver, "weida", &waits)
+            to_bound_consumer("ORDERS", "weida", &waits)
                 .unwrap()
                 .ack_wait,
             Duration::from_secs(2)

@@ -1,17 +1,17 @@
 //! Builds the subject and headers of a message.
 
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 use weida_engine::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, Topic};
 
 use super::SinkSettings;
+use crate::client::{MirrorOrigin, stored_key_prefix};
 use crate::codec::{HeaderList, Subject};
 use crate::config::{NatsOptions, Target};
 use crate::routes::headers::{
     Destination, EncodeHeaderError, HeaderEncoder, MSG_ID, SOURCE_SUBJECT, push,
 };
 use crate::routes::topic::reserved_subjects;
-
-const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 
 /// The outcome of a message that cannot be published, and the reason.
 pub(super) type EncodeFailure = (Outcome, String);
@@ -20,8 +20,11 @@ pub(super) type EncodeFailure = (Outcome, String);
 pub(super) struct MessageEncoder {
     route: Route,
     target: Target,
-    /// The prefix that takes a write to a bucket in another domain or account, with its final dot.
-    bucket_prefix: String,
+    api_prefix: Box<str>,
+    /// What precedes a key in the subject of a write to a bucket, or of a read.
+    key_prefix: String,
+    /// What precedes a key in the subjects that the bucket stores.
+    stored_prefix: String,
     reserved: ReservedNames,
     /// The last topic and its subject, if the subject depends only on the topic.
     last: Option<(Topic, Subject)>,
@@ -35,23 +38,52 @@ impl MessageEncoder {
             Target::Stream { .. } => Destination::Stream,
             Target::Put { .. } | Target::Get { .. } => Destination::Bucket,
         };
-        let api = options.api_prefix();
-        Self {
-            bucket_prefix: match config.to {
-                Target::Put { .. } if &*api != NatsOptions::LOCAL_API => format!("{api}."),
-                _ => String::new(),
-            },
+        let mut encoder = Self {
+            api_prefix: options.api_prefix(),
+            key_prefix: String::new(),
+            stored_prefix: String::new(),
             route: config.route.clone(),
             target: config.to.clone(),
             reserved: reserved_subjects(&config.to, &options.inbox_prefix),
             last: None,
             headers: HeaderEncoder::new(destination, config.allow_headers.clone()),
+        };
+        encoder.set_bucket_config(&Value::Null);
+        encoder
+    }
+
+    /// Takes the subjects of keys from the configuration of the bucket's stream.
+    pub(super) fn set_bucket_config(&mut self, config: &Value) {
+        let (Target::Put { bucket } | Target::Get { bucket }) = &self.target else {
+            return;
+        };
+        self.last = None;
+        self.stored_prefix = stored_key_prefix(bucket, config);
+        if matches!(self.target, Target::Get { .. }) {
+            return self.key_prefix.clone_from(&self.stored_prefix);
         }
+        // A mirror accepts no writes in nats-server 2.9 to 2.15, so clients send them to its origin.
+        let origin = MirrorOrigin::of(config);
+        let bucket = origin.as_ref().map_or(&**bucket, MirrorOrigin::bucket);
+        let api = origin.and_then(|origin| origin.api_prefix);
+        self.key_prefix = match api.unwrap_or(&self.api_prefix) {
+            NatsOptions::LOCAL_API => format!("$KV.{bucket}."),
+            api => format!("{api}.$KV.{bucket}."),
+        };
     }
 
     pub(super) fn encode(
         &mut self,
         envelope: &Envelope,
+    ) -> Result<(Subject, &HeaderList), EncodeFailure> {
+        self.encode_copy(envelope, None)
+    }
+
+    /// Like [`encode`](Self::encode). Each `salt` gives the message another `Nats-Msg-Id`.
+    pub(super) fn encode_copy(
+        &mut self,
+        envelope: &Envelope,
+        salt: Option<u64>,
     ) -> Result<(Subject, &HeaderList), EncodeFailure> {
         let size = envelope.payload.len();
         let limit = self.route.max_message_bytes;
@@ -60,7 +92,7 @@ impl MessageEncoder {
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
         let subject = self.subject(envelope)?;
-        let encoded = self.encode_headers(envelope, &subject);
+        let encoded = self.encode_headers(envelope, &subject, salt);
         encoded.map_err(|error| (Outcome::Dropped(DropCause::BadPayload), error.to_string()))?;
         Ok((subject, &self.headers.headers))
     }
@@ -68,13 +100,11 @@ impl MessageEncoder {
     /// Returns the subject under which the route's bucket stores a message.
     pub(super) fn stored_subject(&mut self, envelope: &Envelope) -> Option<String> {
         let subject = self.subject(envelope).ok()?;
-        subject
-            .as_str()
-            .strip_prefix(&self.bucket_prefix)
-            .map(str::to_owned)
+        let key = subject.as_str().strip_prefix(&self.key_prefix)?;
+        Some(format!("{}{key}", self.stored_prefix))
     }
 
-    fn subject(&mut self, envelope: &Envelope) -> Result<Subject, EncodeFailure> {
+    pub(super) fn subject(&mut self, envelope: &Envelope) -> Result<Subject, EncodeFailure> {
         if let Some((topic, subject)) = &self.last
             && *topic == envelope.topic
         {
@@ -86,11 +116,10 @@ impl MessageEncoder {
         let name = self.route.destination_name(envelope, &self.reserved);
         let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
         let subject = match &self.target {
-            Target::Put { bucket } | Target::Get { bucket } => {
-                key_subject(&self.bucket_prefix, bucket, &name).ok_or_else(|| {
+            Target::Put { .. } | Target::Get { .. } => key_subject(&self.key_prefix, &name)
+                .ok_or_else(|| {
                     format!("{name:?} is not a valid key: use letters, digits and - / _ = . only")
-                })
-            }
+                }),
             Target::Subject | Target::Request(_) | Target::Stream { .. } => {
                 Subject::parse(&name).map_err(|error| format!("invalid subject {name:?}: {error}"))
             }
@@ -124,26 +153,27 @@ impl MessageEncoder {
         &mut self,
         envelope: &Envelope,
         subject: &Subject,
+        salt: Option<u64>,
     ) -> Result<(), EncodeHeaderError> {
         self.headers.encode(envelope)?;
-        let Target::Stream { stream, dedup } = &self.target else {
+        let Target::Stream { dedup, .. } = &self.target else {
             return Ok(());
         };
         let headers = &mut self.headers.headers;
         if *dedup && headers.get(MSG_ID).is_none() {
-            let id = message_id(&self.route, envelope, subject);
+            let id = message_id(&self.route, envelope, subject, salt);
             push(
                 headers,
                 MSG_ID,
                 std::str::from_utf8(&id).unwrap_or_default(),
             )?;
         }
-        push(headers, EXPECTED_STREAM, stream)
+        Ok(())
     }
 }
 
-/// Returns the subject under which a bucket stores `key`, or `None` if the key is invalid.
-fn key_subject(prefix: &str, bucket: &str, key: &str) -> Option<Subject> {
+/// Returns the subject of a bucket's `key`, or `None` if the key is invalid.
+fn key_subject(prefix: &str, key: &str) -> Option<Subject> {
     let is_valid = key
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-/_=.".contains(&byte))
@@ -152,7 +182,7 @@ fn key_subject(prefix: &str, bucket: &str, key: &str) -> Option<Subject> {
     if !is_valid {
         return None;
     }
-    Subject::parse(&format!("{prefix}$KV.{bucket}.{key}")).ok()
+    Subject::parse(&format!("{prefix}{key}")).ok()
 }
 
 /// Returns the gateway's `Nats-Msg-Id` for a message, as hex digits.
@@ -160,7 +190,12 @@ fn key_subject(prefix: &str, bucket: &str, key: &str) -> Option<Subject> {
 /// The ID is the same for every attempt, including attempts from the spool or after a source stream
 /// has redelivered the message. Hashing keeps an attacker from predicting the next ID and
 /// publishing it first, which would make the stream discard the real message as a duplicate.
-fn message_id(route: &Route, envelope: &Envelope, subject: &Subject) -> [u8; 32] {
+fn message_id(
+    route: &Route,
+    envelope: &Envelope,
+    subject: &Subject,
+    salt: Option<u64>,
+) -> [u8; 32] {
     let mut hash = Sha256::new();
     for part in [route.id.as_str(), subject.as_str()] {
         hash.update((part.len() as u64).to_be_bytes());
@@ -169,6 +204,9 @@ fn message_id(route: &Route, envelope: &Envelope, subject: &Subject) -> [u8; 32]
     let (process, number) = envelope.id.into_parts();
     hash.update(process.to_be_bytes());
     hash.update(number.to_be_bytes());
+    if let Some(salt) = salt {
+        hash.update(salt.to_be_bytes());
+    }
     let digest = hash.finalize();
     std::array::from_fn(|index| {
         let nibble = (digest[index / 2] >> (4 - index % 2 * 4)) & 15;
@@ -251,11 +289,11 @@ mod tests {
     #[test]
     fn only_valid_keys_are_written() {
         assert_eq!(
-            key_subject("", "cfg", "a.b/c=1_-").unwrap().as_str(),
+            key_subject("$KV.cfg.", "a.b/c=1_-").unwrap().as_str(),
             "$KV.cfg.a.b/c=1_-"
         );
         for key in ["a%20b", ".a", "a.", "\u{e4}"] {
-            assert!(key_subject("", "cfg", key).is_none(), "{key}");
+            assert!(key_subject("$KV.cfg.", key).is_none(), "{key}");
         }
     }
 

@@ -3,12 +3,18 @@
 //! Each publish has the reply subject `INBOX.TOKEN`, where the token is a number that identifies
 //! the publish.
 
+use serde_json::Value;
 use weida_net::Disconnect;
 
-use crate::client::{Connection, ConnectionContext, reason};
-use crate::codec::{HeaderBlock, MessageRef, Subject};
+use crate::client::{
+    ApiError, Connection, ConnectionContext, Event, RequestError, ServerNotice, parse_response,
+    reason,
+};
+use crate::codec::{HeaderBlock, HeaderList, MessageRef, PublishRef, Subject};
 
 const NO_RESPONDERS: u16 = 503;
+/// The token of `STREAM.INFO` requests.
+pub(super) const INFO_TOKEN: u64 = u64::MAX;
 
 /// Subscribes to a new inbox below `prefix`, and returns it.
 pub(super) async fn subscribe(
@@ -30,6 +36,53 @@ pub(super) async fn subscribe(
         }
     })?;
     Ok(inbox)
+}
+
+/// Sends a `STREAM.INFO` request to `subject`.
+pub(super) fn request_info(subject: &Subject, inbox: &Subject, connection: &mut Connection) {
+    let request = PublishRef {
+        subject,
+        reply: Some((inbox, INFO_TOKEN)),
+        headers: &HeaderList::new(),
+        payload: b"",
+    };
+    // An empty message is never too large.
+    let _: Result<(), RequestError> = connection.publish(request);
+}
+
+/// Waits for the response to [`request_info`]. This discards the server's other replies, so nothing
+/// else may be in flight.
+pub(super) async fn wait_for_info(
+    connection: &mut Connection,
+    context: &ConnectionContext,
+) -> Result<Result<Value, ApiError>, Disconnect> {
+    let progress = connection.progress();
+    let response = progress.timeout(connection.response_timeout, async {
+        loop {
+            match connection.next_event()? {
+                None => connection.drive_io().await?,
+                Some(Event::Message(reply)) => return Ok(parse_info(reply)),
+                Some(Event::Pong(_)) => {}
+                Some(Event::Notice(notice)) => {
+                    context.record(&notice)?;
+                    if matches!(notice, ServerNotice::PublishDenied(_)) {
+                        return Ok(Err(RequestError::Denied.into()));
+                    }
+                }
+            }
+        }
+    });
+    let response = context.stop.run_until_cancelled(response).await;
+    let response = response.ok_or(Disconnect::SHUTDOWN)?;
+    response.unwrap_or(Ok(Err(ApiError::Request(RequestError::TimedOut))))
+}
+
+/// Parses the response to [`request_info`].
+pub(super) fn parse_info(reply: MessageRef<'_>) -> Result<Value, ApiError> {
+    if has_no_responders(reply) {
+        return Err(RequestError::NoResponders.into());
+    }
+    parse_response(reply.payload)
 }
 
 /// Returns the token of the publish that a reply belongs to.

@@ -3,14 +3,16 @@
 
 use std::collections::VecDeque;
 
+use tokio::time::Instant;
 use weida_engine::{
-    AckOn, Delivery, DeliveryId, DropCause, Level, Outcome, Reason, Refusal, Reply, Route,
-    SinkHandle,
+    AckOn, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome, Reason, Refusal, Reply,
+    Route, SinkHandle,
 };
 use weida_net::{Disconnect, DisconnectKind};
 
 use super::SinkSettings;
 use super::encode::MessageEncoder;
+use super::resends::Resends;
 use crate::client::{Broker, Connection};
 use crate::codec::{PublishRef, Subject};
 use crate::config::Target;
@@ -21,6 +23,7 @@ use crate::metrics::BrokerMetrics;
 pub(super) struct InFlight {
     pub(super) id: DeliveryId,
     pub(super) key: u64,
+    pub(super) message_id: MessageId,
     pub(super) subject: Subject,
     /// Matches the message to the `PONG` or reply that confirms it. Tokens never decrease.
     pub(super) token: u64,
@@ -40,6 +43,8 @@ pub(super) struct Outbox {
     pub(super) in_flight: VecDeque<InFlight>,
     /// Delivered messages that have not been reported yet.
     pub(super) delivered: Vec<DeliveryId>,
+    /// `None` unless the destination is a stream that discards duplicates.
+    pub(super) resends: Option<Resends>,
     /// The outcome to report for a successfully delivered message.
     success: Outcome,
     route: Route,
@@ -71,6 +76,7 @@ impl Outbox {
             unsent: VecDeque::new(),
             in_flight: VecDeque::new(),
             delivered: Vec::new(),
+            resends: matches!(config.to, Target::Stream { dedup: true, .. }).then(Resends::default),
             success,
             route: route.clone(),
         }
@@ -93,7 +99,9 @@ impl Outbox {
             return None;
         }
         let envelope = &*delivery.envelope;
-        let (subject, headers) = match self.encoder.encode(envelope) {
+        let resends = self.resends.as_ref();
+        let salt = resends.and_then(|resends| resends.salt(delivery.key, envelope.id));
+        let (subject, headers) = match self.encoder.encode_copy(envelope, salt) {
             Ok(encoded) => encoded,
             Err((outcome, reason)) => {
                 self.sink.fail(delivery.id, outcome, reason);
@@ -120,6 +128,7 @@ impl Outbox {
         Some(InFlight {
             id: delivery.id,
             key: delivery.key,
+            message_id: envelope.id,
             subject,
             token,
             stored_size: stored_size(delivery),
@@ -152,6 +161,9 @@ impl Outbox {
         outcome: Outcome,
         reason: &Reason,
     ) {
+        if let Some(resends) = &mut self.resends {
+            resends.on_unanswered(message.key, Instant::now());
+        }
         self.sink.fail(message.id, outcome, reason.clone());
         let sink = &self.sink;
         self.unsent.retain(|later| {
@@ -175,6 +187,12 @@ impl Outbox {
         // A message may have caused the disconnect only if the server closed the connection, so
         // only then does the attempt count toward poison message detection.
         let closed_by_server = disconnect.kind == DisconnectKind::Lost;
+        if let Some(resends) = &mut self.resends {
+            let now = Instant::now();
+            for message in &self.in_flight {
+                resends.on_unanswered(message.key, now);
+            }
+        }
         let in_flight = self.in_flight.drain(..).map(|message| {
             if closed_by_server {
                 (message.id, Outcome::Indeterminate)

@@ -105,7 +105,9 @@ impl Publisher {
         context: &ConnectionContext,
     ) -> Result<Infallible, Disconnect> {
         let mut stream = match &self.stream {
-            Some(options) => Some(StreamSession::open(options, connection, context).await?),
+            Some(options) => {
+                Some(StreamSession::open(options, &mut self.outbox, connection, context).await?)
+            }
             None => None,
         };
         self.inbox = Inbox::Unused;
@@ -158,7 +160,7 @@ impl Publisher {
                 draining.is_none() && connection.is_writable() && buffered < MAX_BUFFERED;
             let needs_tick = stream
                 .as_ref()
-                .is_some_and(|stream| stream.is_bucket() || !self.outbox.in_flight.is_empty());
+                .is_some_and(|stream| stream.is_bucket() || buffered > 0);
             let is_stopping = tokio::select! {
                 biased;
                 () = &mut stopped, if draining.is_none() => true,
@@ -197,7 +199,7 @@ impl Publisher {
         let mut is_lame_duck = false;
         while let Some(event) = connection.next_event()? {
             match (event, &mut *stream) {
-                (Event::Message(reply), Some(stream)) => stream.on_reply(reply, outbox),
+                (Event::Message(reply), Some(stream)) => stream.on_reply(reply, outbox)?,
                 (Event::Message(reply), None) => on_core_reply(reply, outbox),
                 (Event::Pong(pong), Some(stream)) => stream.on_pong(pong),
                 (Event::Pong(pong), None) => {

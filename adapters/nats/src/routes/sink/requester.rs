@@ -22,7 +22,8 @@ use self::pending::{Expected, PendingRequests};
 use super::encode::MessageEncoder;
 use super::{SinkSettings, inbox};
 use crate::client::{
-    Broker, Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, reason,
+    ApiError, Broker, Connection, ConnectionContext, ConnectionHandler, Event, RequestError,
+    ServerNotice, reason,
 };
 use crate::codec::{HeaderList, PublishRef, Subject};
 use crate::config::{ReplyPolicy, Target};
@@ -38,6 +39,8 @@ pub(crate) struct Requester {
     policy: ReplyPolicy,
     /// The API subject that returns the values of the route's bucket, if it has one.
     get_subject: Option<String>,
+    /// The API subject that returns the configuration of that bucket.
+    info_subject: Option<Subject>,
     timeout: Duration,
     inbox_prefix: Subject,
     unsent: VecDeque<Delivery>,
@@ -67,7 +70,12 @@ impl Requester {
                 (ReplyPolicy::First, None)
             }
         };
+        let info_subject = match &config.to {
+            Target::Get { bucket } => format!("{api}.STREAM.INFO.KV_{bucket}").parse().ok(),
+            _ => None,
+        };
         Self {
+            info_subject,
             pending: PendingRequests::new(sink.completer(), policy),
             sink,
             encoder: MessageEncoder::new(&broker.nats, config),
@@ -87,6 +95,15 @@ impl Requester {
         context: &ConnectionContext,
     ) -> Result<Infallible, Disconnect> {
         let inbox = inbox::subscribe(&self.inbox_prefix, connection, context).await?;
+        if let Some(subject) = &self.info_subject {
+            inbox::request_info(subject, &inbox, connection);
+            match inbox::wait_for_info(connection, context).await? {
+                Ok(info) => self.encoder.set_bucket_config(&info["config"]),
+                // Reading a key does not need this permission.
+                Err(ApiError::Request(RequestError::Denied)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
         self.set_state(ConnectionState::Connected);
         let mut stopped = pin!(context.stop.cancelled());
         // Set when the sink stops receiving requests and waits for replies until the deadline.

@@ -12,13 +12,14 @@ use weida_net::Disconnect;
 
 use super::SinkSettings;
 use super::bucket::BucketMonitor;
-use super::inbox;
+use super::inbox::{self, INFO_TOKEN};
 use super::lookup::Lookups;
 use super::outbox::{InFlight, Outbox, stored_size};
+use super::owners::{Permission, SubjectOwners};
 use crate::client::{
-    ApiError, Broker, Connection, ConnectionContext, RequestError, parse_pub_ack, parse_response,
+    ApiError, Broker, Connection, ConnectionContext, PubAck, RequestError, parse_pub_ack, reason,
 };
-use crate::codec::{HeaderList, MessageRef, PublishRef, Subject, matches};
+use crate::codec::{MessageRef, Subject};
 use crate::config::Target;
 use crate::metrics::BrokerMetrics;
 use crate::state::{Capacity, PublishWindow, StallAction};
@@ -49,8 +50,7 @@ const OUTAGE: [ErrorCode; 13] = [
     ErrorCode::STREAM_DUPLICATE_MESSAGE_CONFLICT,
     ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT,
 ];
-/// The reply token of `STREAM.INFO` requests. Publishes count from 1.
-const INFO_TOKEN: u64 = 0;
+const OTHER_STREAM_REMEDY: &str = "Correct the route's `expect_stream` or `subject`.";
 
 /// The stream that a publisher writes to.
 #[derive(Debug, Clone)]
@@ -62,6 +62,8 @@ pub(super) struct StreamOptions {
     inbox_prefix: Subject,
     /// `None` unless the stream is a bucket.
     lookups: Option<Lookups>,
+    /// `None` if the stream is a bucket.
+    owners: Option<SubjectOwners>,
     is_ordered: bool,
 }
 
@@ -83,6 +85,8 @@ impl StreamOptions {
                 )),
                 _ => None,
             },
+            owners: matches!(target, Target::Stream { .. })
+                .then(|| SubjectOwners::new(&stream, &api)),
             name: format!("stream {stream}"),
             info_subject: format!("{api}.STREAM.INFO.{stream}").parse().ok(),
             inbox_prefix: broker.nats.inbox_prefix.clone(),
@@ -108,8 +112,10 @@ pub(super) struct StreamSession {
     /// Whether the last `STREAM.INFO` request had no responders, and no stream has answered since.
     is_api_unavailable: bool,
     monitor: BucketMonitor,
-    /// The stream's subjects according to the last `STREAM.INFO` response.
-    subjects: Option<Vec<String>>,
+    /// Whether the stream's subjects may have changed since they were read.
+    has_stale_subjects: bool,
+    /// Whether the stream had subjects in the last `STREAM.INFO` response.
+    lists_subjects: bool,
     /// The capacity to assume if the stream's state cannot be read. It is zero until the stream has
     /// stored a message, because it may still be starting.
     assumed_capacity: Capacity,
@@ -119,9 +125,10 @@ pub(super) struct StreamSession {
 }
 
 impl StreamSession {
-    /// Subscribes to an inbox for the acknowledgements and requests the stream's state.
+    /// Subscribes to an inbox for the acknowledgements and reads the stream's state.
     pub(super) async fn open(
         options: &StreamOptions,
+        outbox: &mut Outbox,
         connection: &mut Connection,
         context: &ConnectionContext,
     ) -> Result<Self, Disconnect> {
@@ -130,19 +137,27 @@ impl StreamSession {
             options: options.clone(),
             inbox,
             timeout: connection.response_timeout,
-            next_token: INFO_TOKEN + 1,
+            next_token: 1,
             window: PublishWindow::new(connection.response_timeout, Instant::now()),
             may_be_replicated: true,
             silence: None,
             is_missing: false,
             is_api_unavailable: false,
             monitor: BucketMonitor::default(),
-            subjects: None,
+            has_stale_subjects: false,
+            lists_subjects: false,
             assumed_capacity: Capacity::NONE,
             stored: 0,
             duplicates: 0,
         };
         session.request_info(connection);
+        if options.info_subject.is_some() {
+            let info = inbox::wait_for_info(connection, context).await?;
+            if info == Err(ApiError::Request(RequestError::Denied)) {
+                session.options.info_subject = None;
+            }
+            session.on_info(&info, outbox)?;
+        }
         Ok(session)
     }
 
@@ -170,14 +185,8 @@ impl StreamSession {
                 .window
                 .on_info(self.assumed_capacity, Capacity::NONE, now);
         };
-        let request = PublishRef {
-            subject,
-            reply: Some((&self.inbox, INFO_TOKEN)),
-            headers: &HeaderList::new(),
-            payload: b"",
-        };
-        // An empty message is never too large.
-        let _: Result<(), RequestError> = connection.publish(request);
+        self.has_stale_subjects = false;
+        inbox::request_info(subject, &self.inbox, connection);
     }
 
     /// Writes unsent messages, skipping those that could overtake an earlier message with the same
@@ -188,7 +197,8 @@ impl StreamSession {
         connection: &mut Connection,
         metrics: &BrokerMetrics,
     ) {
-        if self.stored + self.duplicates > 0 && self.window.is_exhausted() {
+        let needs_capacity = self.stored + self.duplicates > 0 && self.window.is_exhausted();
+        if needs_capacity || self.has_stale_subjects {
             self.request_info(connection);
         }
         if self.stored + self.duplicates > 0 {
@@ -208,15 +218,28 @@ impl StreamSession {
         while connection.is_writable()
             && let Some(key) = outbox.unsent.get(next).map(|delivery| delivery.key)
         {
-            if let Some(lookups) = &mut self.options.lookups
-                && (waiting_keys.contains(&key)
-                    || busy_keys.as_ref().is_some_and(|busy| busy.contains(&key))
-                    || lookups.must_wait(next, outbox, connection, (&self.inbox, self.next_token)))
-            {
-                waiting_keys.insert(key);
+            let is_busy = busy_keys.as_ref().is_some_and(|busy| busy.contains(&key));
+            if is_busy || waiting_keys.contains(&key) {
                 next += 1;
-                self.next_token += 1;
                 continue;
+            }
+            match self.check(next, outbox, connection) {
+                Permission::Publish => {}
+                Permission::Wait => {
+                    waiting_keys.insert(key);
+                    next += 1;
+                    self.next_token += 1;
+                    continue;
+                }
+                Permission::OtherStream(other) => {
+                    let reason = format!("the message's subject belongs to stream {other}");
+                    let reason = Reason::from(reason).with_remedy(OTHER_STREAM_REMEDY);
+                    if let Some(delivery) = outbox.unsent.remove(next) {
+                        let rejected = Outcome::Refused(Refusal::Rejected);
+                        outbox.sink.fail(delivery.id, rejected, reason);
+                    }
+                    continue;
+                }
             }
             let delivery = &outbox.unsent[next];
             let prior = delivery.envelope.prior_guarantee.unwrap_or_default();
@@ -251,19 +274,55 @@ impl StreamSession {
         }
     }
 
-    /// Handles a message to the inbox.
-    pub(super) fn on_reply(&mut self, reply: MessageRef<'_>, outbox: &mut Outbox) {
-        let Some(token) = inbox::token(reply) else {
-            return;
-        };
-        if token == INFO_TOKEN {
-            self.is_api_unavailable = inbox::has_no_responders(reply);
-            return self.on_info(reply.payload, outbox);
+    /// Returns whether the unsent message at `index` may be published, and starts its lookup if it
+    /// needs one.
+    fn check(
+        &mut self,
+        index: usize,
+        outbox: &mut Outbox,
+        connection: &mut Connection,
+    ) -> Permission<'_> {
+        let reply = (&self.inbox, self.next_token);
+        if let Some(lookups) = &mut self.options.lookups
+            && lookups.must_wait(index, outbox, connection, reply)
+        {
+            return Permission::Wait;
         }
+        // A message without a valid subject is rejected when it is written.
+        if let Some(owners) = &mut self.options.owners
+            && let Ok(subject) = outbox.encoder.subject(&outbox.unsent[index].envelope)
+        {
+            return owners.check(subject.as_str(), connection, reply);
+        }
+        Permission::Publish
+    }
+
+    /// Handles a message to the inbox. Fails if it shows that the route cannot use the stream.
+    pub(super) fn on_reply(
+        &mut self,
+        reply: MessageRef<'_>,
+        outbox: &mut Outbox,
+    ) -> Result<(), Disconnect> {
+        match inbox::token(reply) {
+            Some(INFO_TOKEN) => self.on_info(&inbox::parse_info(reply), outbox)?,
+            Some(token) => self.on_response(token, reply, outbox),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Handles the response to a publish or a lookup.
+    fn on_response(&mut self, token: u64, reply: MessageRef<'_>, outbox: &mut Outbox) {
         if let Some(lookups) = &mut self.options.lookups
             && lookups.on_response(token, reply.payload, outbox)
         {
             return;
+        }
+        let position = outbox
+            .in_flight
+            .binary_search_by_key(&token, |message| message.token);
+        if let (Err(_), Some(owners)) = (position, &mut self.options.owners) {
+            return owners.on_response(token, reply.payload);
         }
         let result = if inbox::has_no_responders(reply) {
             Err(ApiError::Request(RequestError::NoResponders))
@@ -274,9 +333,6 @@ impl StreamSession {
         if result == Err(ApiError::Malformed) {
             return;
         }
-        let position = outbox
-            .in_flight
-            .binary_search_by_key(&token, |message| message.token);
         if position == Ok(0) {
             self.window.on_progress();
         }
@@ -292,15 +348,7 @@ impl StreamSession {
             self.is_api_unavailable = false;
         }
         match result {
-            Ok(is_duplicate) => {
-                self.assumed_capacity = Capacity::UNLIMITED;
-                if is_duplicate {
-                    self.duplicates += 1;
-                } else {
-                    self.stored += 1;
-                }
-                outbox.delivered.push(message.id);
-            }
+            Ok(ack) => self.on_ack(&message, &ack, position == Ok(0), outbox),
             Err(error) => match message.conditional.take() {
                 Some(delivery)
                     if error.is(ErrorCode::STREAM_WRONG_LAST_SEQUENCE)
@@ -313,21 +361,59 @@ impl StreamSession {
         }
     }
 
+    fn on_ack(
+        &mut self,
+        message: &InFlight,
+        ack: &PubAck<'_>,
+        is_oldest: bool,
+        outbox: &mut Outbox,
+    ) {
+        let subject = message.subject.as_str();
+        if let Some(owners) = &mut self.options.owners {
+            // A retry would only store the message there again.
+            if ack.stream != owners.stream() {
+                let reason = format!(
+                    "stream {} stored the message for subject {subject}, instead of {}",
+                    ack.stream, self.options.name
+                );
+                let reason = Reason::from(reason).with_remedy(OTHER_STREAM_REMEDY);
+                // The next ones are then kept out of that stream.
+                self.has_stale_subjects = true;
+                return outbox
+                    .sink
+                    .fail(message.id, Outcome::Refused(Refusal::Rejected), reason);
+            }
+            self.has_stale_subjects |= owners.on_stored(subject);
+        }
+        self.assumed_capacity = Capacity::UNLIMITED;
+        if ack.is_duplicate {
+            self.duplicates += 1;
+        } else {
+            self.stored += 1;
+        }
+        if let Some(resends) = &mut outbox.resends
+            && resends.on_ack(message.key, message.message_id, ack, is_oldest)
+        {
+            let stream = &self.options.name;
+            let reason =
+                format!("{stream} has the message for subject {subject} before an older one");
+            return outbox.return_to_route(message, message.timeout_outcome(), &reason.into());
+        }
+        outbox.delivered.push(message.id);
+    }
+
     fn on_error(&mut self, message: &InFlight, error: &ApiError, outbox: &mut Outbox) {
         let stream = &self.options.name;
         let subject = message.subject.as_str();
-        let is_not_captured =
-            |subjects: &Vec<String>| !subjects.iter().any(|filter| matches(filter, subject));
+        let owners = self.options.owners.as_ref();
+        let is_unlisted =
+            self.lists_subjects && owners.is_some_and(|owners| owners.is_unlisted(subject));
         let (outcome, reason, remedy) = match error {
-            ApiError::Request(_)
-                if !self.is_bucket() && self.subjects.as_ref().is_some_and(is_not_captured) =>
-            {
-                (
-                    Outcome::Dropped(DropCause::Unroutable),
-                    format!("no responders for subject {subject}: it is not a subject of {stream}"),
-                    Some("Add the subject to the stream, or correct the route's `subject`."),
-                )
-            }
+            ApiError::Request(_) if is_unlisted => (
+                Outcome::Dropped(DropCause::Unroutable),
+                format!("no responders for subject {subject}: it is not a subject of {stream}"),
+                Some("Add the subject to the stream, or correct the route's `subject`."),
+            ),
             ApiError::Request(_) if self.is_api_unavailable => (
                 Outcome::Unavailable,
                 format!("no responders for subject {subject}: JetStream is unavailable"),
@@ -356,21 +442,34 @@ impl StreamSession {
         }
     }
 
-    fn on_info(&mut self, payload: &[u8], outbox: &Outbox) {
-        let info = parse_response(payload);
-        if self.is_bucket() && self.monitor.on_info(&info) {
+    fn on_info(
+        &mut self,
+        info: &Result<Value, ApiError>,
+        outbox: &mut Outbox,
+    ) -> Result<(), Disconnect> {
+        if self.is_bucket() && self.monitor.on_info(info) {
             outbox.sink.request_resync();
         }
+        self.is_api_unavailable = *info == Err(ApiError::Request(RequestError::NoResponders));
         self.is_missing = info
             .as_ref()
             .is_err_and(|error| error.is(ErrorCode::STREAM_NOT_FOUND));
-        let info = info.ok();
-        if let Some(info) = &info {
-            self.may_be_replicated = info["config"]["num_replicas"].as_u64() > Some(1);
+        let info = info.as_ref().ok();
+        let config = info.map_or(&Value::Null, |info| &info["config"]);
+        // nats-server 2.9 to 2.15 then stores each message without a response, and every retry too.
+        if config["no_ack"] == true {
+            return Err(reason::NO_ACK.with_detail(&self.options.name));
         }
-        self.subjects = info.as_ref().and_then(|info| {
-            serde_json::from_value(info.pointer("/config/subjects")?.clone()).ok()
-        });
+        if info.is_some() {
+            self.may_be_replicated = config["num_replicas"].as_u64() > Some(1);
+            outbox.encoder.set_bucket_config(config);
+        }
+        let subjects: Option<Vec<String>> = serde_json::from_value(config["subjects"].clone()).ok();
+        self.lists_subjects = subjects.is_some();
+        if let Some(owners) = &mut self.options.owners {
+            let has_no_subjects = self.is_missing || config["mirror"].is_object();
+            owners.set_own_subjects(subjects.or_else(|| has_no_subjects.then(Vec::new)));
+        }
         let in_flight = Capacity {
             messages: outbox.in_flight.len() as u64,
             bytes: outbox
@@ -379,13 +478,17 @@ impl StreamSession {
                 .map(|message| message.stored_size)
                 .sum(),
         };
-        let free = info.as_ref().map_or(self.assumed_capacity, free_capacity);
+        let free = info.map_or(self.assumed_capacity, free_capacity);
         self.window.on_info(free, in_flight, Instant::now());
+        Ok(())
     }
 
     pub(super) fn on_denied(&mut self, subject: &str) {
         if let Some(lookups) = &mut self.options.lookups {
             lookups.on_denied(subject);
+        }
+        if let Some(owners) = &mut self.options.owners {
+            owners.on_denied(subject);
         }
         let info_subject = &mut self.options.info_subject;
         if info_subject
@@ -409,6 +512,9 @@ impl StreamSession {
             if self.monitor.should_poll(Instant::now()) {
                 self.request_info(connection);
             }
+        }
+        if let Some(owners) = &mut self.options.owners {
+            owners.on_tick(Instant::now());
         }
         let Some(oldest) = outbox.in_flight.front().map(|message| message.token) else {
             return;

@@ -58,7 +58,7 @@ impl Fetcher {
         }
         let window = u32::try_from(self.window.window()).unwrap_or(u32::MAX);
         while let Some(request) = pull.next_request(capacity.min(window), Instant::now()) {
-            self.send(client, request)
+            self.send(client, request, pull.options())
                 .await
                 .map_err(|_closed| reason::LOST)?;
         }
@@ -87,12 +87,18 @@ impl Fetcher {
         is_arriving
     }
 
-    async fn send(&self, client: &ClientHandle, pull: PullRequest) -> Result<(), RequestError> {
-        let options = PullOptions::new(pull.messages);
+    async fn send(
+        &self,
+        client: &ClientHandle,
+        pull: PullRequest,
+        options: PullOptions,
+    ) -> Result<(), RequestError> {
+        // nats-server 2.9 to 2.15 rejects a request that ends before its second heartbeat.
+        let heartbeat = options.heartbeat.min(options.expires / 2);
         let mut request = serde_json::json!({
             "batch": pull.messages,
             "expires": u64::try_from(options.expires.as_nanos()).unwrap_or(u64::MAX),
-            "idle_heartbeat": u64::try_from(options.heartbeat.as_nanos()).unwrap_or(u64::MAX),
+            "idle_heartbeat": u64::try_from(heartbeat.as_nanos()).unwrap_or(u64::MAX),
         });
         if let Some(max_bytes) = pull.max_bytes {
             request["max_bytes"] = max_bytes.into();

@@ -31,14 +31,14 @@ use super::fetcher::{Fetcher, on_status, room};
 use super::losses::ConnectionLosses;
 use crate::client::{
     ApiError, BoundConsumer, ConnectionContext, ConnectionHandler, IncomingMessage, JetStreamApi,
-    LibraryConnection, RequestError, create_watch_consumer, reason,
+    LibraryConnection, RequestError, create_watch_consumer, reason, stored_key_prefix,
 };
 use crate::codec::{Subject, matches};
 use crate::metrics::BrokerMetrics;
 use crate::routes::into_disconnect;
 use crate::routes::kv::{self, ChangeClock, KeyChange};
 use crate::routes::topic::VIA;
-use crate::state::{AckSubject, PullOptions, PullTracker};
+use crate::state::{AckSubject, PullTracker};
 
 /// Maximum number of values in flight in the route.
 const MAX_IN_FLIGHT: u32 = 256;
@@ -51,6 +51,7 @@ const IDLE_HEARTBEAT: u16 = 100;
 
 /// The source of a route that watches a bucket.
 pub(crate) struct BucketSource {
+    bucket: Box<str>,
     stream: Box<str>,
     /// The subject prefix of the bucket's keys.
     prefix: Box<str>,
@@ -102,7 +103,8 @@ impl BucketSource {
     ) -> Self {
         Self {
             stream: format!("KV_{bucket}").into(),
-            prefix: format!("$KV.{bucket}.").into(),
+            prefix: stored_key_prefix(bucket, &Json::Null).into(),
+            bucket: bucket.into(),
             keys: keys.into(),
             api_prefix,
             converter,
@@ -137,9 +139,6 @@ impl BucketSource {
         if !connection.server_info.has_inbox {
             return Err(reason::NO_INBOX);
         }
-        let filter = Subject::parse(&format!("{}{}", self.prefix, self.keys));
-        let filter = filter
-            .map_err(|_| reason::misconfigured("the watch pattern is not a valid subject"))?;
         self.forwarded.load().await;
         self.wait_for_retry(connection, context).await?;
         self.extent = None;
@@ -153,6 +152,9 @@ impl BucketSource {
             Err(error) => return Err(error.into()),
         };
         loop {
+            let filter = Subject::parse(&format!("{}{}", self.prefix, self.keys));
+            let filter = filter
+                .map_err(|_| reason::misconfigured("the watch pattern is not a valid subject"))?;
             self.must_restart = false;
             if std::mem::take(&mut self.has_lost_all) {
                 self.last_revision = None;
@@ -217,7 +219,7 @@ impl BucketSource {
         let mut fetcher = Fetcher::new(api, bound)?;
         let mut reader = fetcher.subscribe(client, client.new_inbox()).await?;
         context.round_trip(connection).await?;
-        let mut pull = PullTracker::new(PullOptions::new(MAX_IN_FLIGHT), Instant::now());
+        let mut pull = PullTracker::new(bound.pull_options(MAX_IN_FLIGHT), Instant::now());
         let mut expected_seq = 1;
         let mut next_check = pin!(sleep(CHECK_INTERVAL));
         self.source.set_state(self.losses.state(&self.stream));
@@ -290,7 +292,12 @@ impl BucketSource {
         let info = api.request(&endpoint, &json!({})).await?;
         let number = |name: &str| info["state"][name].as_u64().unwrap_or(0);
         let previous = self.created.replace(info["created"].clone());
-        if previous != self.created || self.last_revision > Some(number("last_seq")) {
+        let prefix = stored_key_prefix(&self.bucket, &info["config"]);
+        let previous_prefix = std::mem::replace(&mut self.prefix, prefix.into());
+        if previous != self.created
+            || previous_prefix != self.prefix
+            || self.last_revision > Some(number("last_seq"))
+        {
             self.last_revision = None;
             self.extent = None;
             self.must_restart = true;

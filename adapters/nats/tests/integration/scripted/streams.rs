@@ -242,6 +242,57 @@ async fn restarted_server_gets_the_unacknowledged_messages_in_order() {
     fixture.stop().await;
 }
 
+/// The server passes over the first message, stores the others, and acknowledges none. They are all
+/// resent under their IDs, of which the stream knows all but the first.
+async fn assert_newest_is_stored_last(is_connection_lost: bool) {
+    let server = ScriptedServer::bind().await;
+    let (fixture, route_table, mut source) =
+        start(&server, &["a"; 3], "nats.answer_timeout = '200ms'");
+    source.acks(&mut Vec::new()).await;
+    let mut peer = server.accept(INFO).await;
+    let mut stored = Vec::new();
+    for _ in 0..3 {
+        let publish = next_publish(&mut peer, UNLIMITED_INFO).await;
+        stored.push((msg_id(&publish), publish.payload));
+    }
+    stored.remove(0);
+    if is_connection_lost {
+        drop(peer);
+        peer = server.accept(INFO).await;
+    }
+    let serve = async {
+        loop {
+            let publish = next_publish(&mut peer, UNLIMITED_INFO).await;
+            let known = stored.iter().position(|(id, _)| *id == msg_id(&publish));
+            if known.is_none() {
+                stored.push((msg_id(&publish), publish.payload.clone()));
+            }
+            let seq = known.map_or(stored.len(), |index| index + 1);
+            let is_duplicate = known.is_some();
+            let ack = format!(r#"{{"stream":"S","seq":{seq},"duplicate":{is_duplicate}}}"#);
+            peer.reply(&publish, &ack).await;
+        }
+    };
+    let is_done = || route_table.counters("out").delivered == 3;
+    tokio::select! {
+        () = serve => {}
+        is_done = eventually(is_done, TIMEOUT) => assert!(is_done),
+    }
+    let payloads = Vec::from_iter(stored.iter().map(|(_, payload)| payload));
+    assert_eq!(payloads, ["1", "2", "0", "1", "2"]);
+    fixture.stop().await;
+}
+
+#[tokio::test]
+async fn newest_message_is_stored_last_after_a_timeout() {
+    assert_newest_is_stored_last(false).await;
+}
+
+#[tokio::test]
+async fn newest_message_is_stored_last_after_a_lost_connection() {
+    assert_newest_is_stored_last(true).await;
+}
+
 #[tokio::test]
 async fn poison_and_denied_messages_are_dead_lettered_and_order_is_kept() {
     let server = ScriptedServer::bind().await;

@@ -31,7 +31,7 @@ use crate::client::{
 };
 use crate::codec::Subject;
 use crate::routes::source::fetcher::{Fetcher, on_status, room};
-use crate::state::{AckKind, AckSubject, ConsumerState, PullOptions, PullTracker, Recovery};
+use crate::state::{AckKind, AckSubject, ConsumerState, PullTracker, Recovery};
 
 /// Maximum number of messages or confirmations read in one iteration.
 const BATCH_SIZE: usize = 256;
@@ -443,7 +443,8 @@ impl<'a> ConsumerSession<'a> {
         Ok(Box::new(Pulling {
             reader,
             pull: PullTracker::new(
-                PullOptions::new(self.consumer.spec.config.batch.as_u32()),
+                self.bound
+                    .pull_options(self.consumer.spec.config.batch.as_u32()),
                 Instant::now(),
             ),
             recovery,
