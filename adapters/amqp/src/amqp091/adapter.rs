@@ -108,7 +108,7 @@ impl Adapter for Amqp091Broker {
         if caps.topics.filters.iter().any(has_inner_wildcard) {
             caps.topics.filters.clear();
         }
-        let declares_stream = |queue: &super::config::Queue| queue.kind == QueueKind::Stream;
+        let declares_stream = |queue: &super::config::Queue| queue.kind == Some(QueueKind::Stream);
         let is_stream = source.start.is_some()
             || source.declare.as_ref().is_some_and(declares_stream)
             || source

@@ -111,10 +111,10 @@ pub struct SinkConfig {
     pub topic: Option<String>,
     /// The properties to declare the exchange or the queue with.
     pub declare: Option<Exchange>,
-    /// A durable queue to declare and to bind to the exchange.
+    /// A queue to bind to the exchange. It is declared as durable if it does not exist.
     pub bind: Option<QueueBinding>,
     /// How the gateway prepares the destination when it connects. The default is `declare` with a
-    /// `declare` or `bind` table, `if-missing` with `queue`, and otherwise `passive`.
+    /// `declare` table, `if-missing` with `queue` or `bind`, and otherwise `passive`.
     pub topology: Option<TopologyMode>,
     /// Whether the broker writes messages to disk. A message that a 0-9-1 publisher did not make
     /// persistent stays transient.
@@ -163,9 +163,12 @@ pub struct Queue {
     /// The name. If it is empty, the broker chooses one for each connection.
     #[serde(skip)]
     pub name: Box<str>,
-    /// The queue type.
+    /// Whether an existing queue is used as it is, even with `topology = "declare"`.
+    #[serde(skip)]
+    pub uses_existing: bool,
+    /// The queue type. The default is that of the virtual host, which is usually `classic`.
     #[serde(rename = "type")]
-    pub kind: QueueKind,
+    pub kind: Option<QueueKind>,
     /// Whether the queue survives a restart of the broker.
     #[default(true)]
     pub durable: bool,
@@ -182,11 +185,10 @@ pub struct Queue {
 }
 
 /// The type of a RabbitMQ queue.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum QueueKind {
-    /// A queue on one node, unless the virtual host has another default type.
-    #[default]
+    /// A queue on one node.
     Classic,
     /// A replicated queue.
     Quorum,
@@ -202,7 +204,7 @@ pub struct Exchange {
     #[serde(skip)]
     pub name: Box<str>,
     /// For an exchange `topic` (the default), `direct`, `fanout`, `headers` or a plugin's type. For
-    /// a queue `classic` (the default), `quorum` or `stream`.
+    /// a queue `classic`, `quorum` or `stream`; the default is that of the virtual host.
     #[serde(rename = "type")]
     pub kind: Option<String>,
     /// Whether the exchange or queue survives a restart of the broker.

@@ -60,7 +60,7 @@ impl QueueSource {
         let is_stream = config
             .declare
             .iter()
-            .any(|queue| queue.kind == QueueKind::Stream)
+            .any(|queue| queue.kind == Some(QueueKind::Stream))
             && !config.arguments.contains_key(STREAM_OFFSET);
         Self {
             route,
@@ -160,7 +160,7 @@ impl SourceConfig {
         let mut queue = self.declare.clone().unwrap_or_default();
         queue.name = self.queue_name().into();
         if is_stream && self.declare.is_none() {
-            queue.kind = QueueKind::Stream;
+            queue.kind = Some(QueueKind::Stream);
         }
         if self.prefers_single_consumer() {
             let name = SINGLE_ACTIVE_CONSUMER.into();
@@ -239,16 +239,19 @@ impl SinkConfig {
         if self.exchange_name() == ORIGINAL_EXCHANGE {
             return Topology::Off;
         }
-        let mode = self.topology.unwrap_or_else(|| match &self.queue {
-            _ if self.declare.is_some() || self.bind.is_some() => TopologyMode::Declare,
-            Some(_) => TopologyMode::IfMissing,
-            None => TopologyMode::Passive,
-        });
+        let default_mode = if self.declare.is_some() {
+            TopologyMode::Declare
+        } else if self.queue.is_some() || self.bind.is_some() {
+            TopologyMode::IfMissing
+        } else {
+            TopologyMode::Passive
+        };
+        let mode = self.topology.unwrap_or(default_mode);
         let properties = self.declare.clone().unwrap_or_default();
         let mut declared = Declarations::default();
         if let Some(name) = self.fixed_queue() {
             declared.queues.push(Queue {
-                kind: queue_kind(&properties).unwrap_or_default(),
+                kind: queue_kind(&properties),
                 durable: properties.durable,
                 arguments: properties.arguments,
                 ..Queue::new(name)
@@ -256,7 +259,11 @@ impl SinkConfig {
         } else {
             let name = self.exchange_name().into();
             declared.exchanges.push(Exchange { name, ..properties });
-            declared.queues = Vec::from_iter(self.bind.iter().map(|bind| Queue::new(&bind.queue)));
+            // `bind` has no keys for the properties that its consumers may have given the queue.
+            declared.queues.extend(self.bind.iter().map(|bind| Queue {
+                uses_existing: true,
+                ..Queue::new(&bind.queue)
+            }));
             declared.bindings = self.bindings();
         }
         Topology::new(mode, declared)
@@ -357,10 +364,10 @@ impl SinkConfig {
 
 fn queue_kind(properties: &Exchange) -> Option<QueueKind> {
     match properties.kind.as_deref() {
-        Some("classic") | None => Some(QueueKind::Classic),
+        Some("classic") => Some(QueueKind::Classic),
         Some("quorum") => Some(QueueKind::Quorum),
         Some("stream") => Some(QueueKind::Stream),
-        Some(_) => None,
+        Some(_) | None => None,
     }
 }
 
@@ -404,7 +411,7 @@ fn check_queues(topology: &Topology, section: &Section, out: &mut Diagnostics) {
                 help: "choose another queue name; `amq.topic` and the like are exchanges");
         }
         let is_permanent = queue.durable && !queue.exclusive && !queue.auto_delete;
-        if queue.kind != QueueKind::Classic && !is_permanent {
+        if matches!(queue.kind, Some(QueueKind::Quorum | QueueKind::Stream)) && !is_permanent {
             report!(out, error "E056" at section.key("declare"),
                 "a quorum or stream queue must be durable, and cannot be exclusive or auto-delete";
                 help: "remove `durable`, `exclusive` and `auto_delete` from `declare`");

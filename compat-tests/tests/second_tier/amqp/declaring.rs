@@ -15,6 +15,9 @@ use crate::amqp::harness::{
 pub(crate) async fn run(rabbit: &Rabbit, client: &Client) {
     destination_queue_is_declared_whenever_it_is_missing(rabbit, client).await;
     existing_queue_is_used_as_it_is(rabbit, client).await;
+    bound_queue_is_used_as_it_is(rabbit, client).await;
+    classic_type_accepts_a_queue_that_was_declared_without_it(rabbit, client).await;
+    probe_reports_a_declaration_that_differs(rabbit, client).await;
     source_binds_a_queue_with_each_key(rabbit).await;
     default_queue_has_a_single_active_consumer_unless_it_exists(rabbit, client).await;
     probe_reports_each_object_and_declares_nothing(rabbit, client).await;
@@ -86,6 +89,110 @@ async fn existing_queue_is_used_as_it_is(rabbit: &Rabbit, client: &Client) {
     );
     assert_eq!(timeout(TIMEOUT, arrived.next()).await.unwrap().payload, "1");
     harness.stop().await;
+}
+
+fn sink_from_toml(toml: &str) -> ExchangeSink {
+    ExchangeSink::from_config(route("out", Pattern::Pull), &parse_table(toml), 256)
+}
+
+async fn quorum_queue(client: &Client, name: &str) {
+    let mut arguments = FieldTable::default();
+    let quorum = AMQPValue::LongString("quorum".into());
+    arguments.insert("x-queue-type".into(), quorum);
+    client.queue_with(name, arguments).await;
+}
+
+/// Starts a sink, and asserts that a message reaches `queue` through it.
+async fn assert_reaches(url: &str, client: &Client, sink: ExchangeSink, queue: &str) {
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 1);
+    let harness = Harness::start(broker(url), route_table, vec![], vec![sink]).await;
+    let outcome = timeout(TIMEOUT, out.push(envelope("a", queue))).await;
+    assert!(
+        matches!(outcome, Ok(Outcome::Accepted | Outcome::Stored)),
+        "{outcome:?}"
+    );
+    assert_eq!(client.take(queue).await.data, queue.as_bytes());
+    harness.stop().await;
+}
+
+async fn bound_queue_is_used_as_it_is(rabbit: &Rabbit, client: &Client) {
+    quorum_queue(client, "theirs").await;
+    for (exchange, declare, queue) in [
+        ("plain", "", "theirs"),
+        ("declared", "declare.type = 'fanout'", "theirs"),
+        // The exchange exists by now, and is not of the default type.
+        ("declared", "", "theirs"),
+        ("fresh", "declare.type = 'fanout'", "ours"),
+    ] {
+        let keys = format!("exchange = '{exchange}'\nbind.queue = '{queue}'\n{declare}");
+        assert_reaches(&rabbit.url(), client, sink_from_toml(&keys), queue).await;
+    }
+}
+
+pub(crate) async fn classic_type_accepts_a_queue_that_was_declared_without_it(
+    rabbit: &Rabbit,
+    client: &Client,
+) {
+    client.queue("untyped").await;
+    let keys = "queue = 'untyped'\ndeclare.type = 'classic'";
+    assert_reaches(&rabbit.url(), client, sink_from_toml(keys), "untyped").await;
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("in", Outcome::Receipt);
+    let config = ConnectorConfig {
+        broker: broker(&rabbit.url()),
+        sources: vec![source_from_toml(keys)],
+        sinks: Vec::new(),
+        drain_timeout: DRAIN_TIMEOUT,
+    };
+    assert_eq!(probe(&config).await[1], "queue `untyped` exists");
+    let harness = Harness::start(config.broker, route_table, config.sources, vec![]).await;
+    harness.stop().await;
+}
+
+/// Needs RabbitMQ 4, in which a virtual host has a default queue type.
+pub(crate) async fn classic_type_overrides_the_default_of_the_virtual_host(rabbit: &Rabbit) {
+    let create = "rabbit_vhost:add(<<\"qq\">>, #{default_queue_type => <<\"quorum\">>}, <<\"test\">>), \
+                  rabbit_auth_backend_internal:set_permissions(<<\"guest\">>, <<\"qq\">>, \
+                  <<\".*\">>, <<\".*\">>, <<\".*\">>, <<\"test\">>).";
+    rabbit.ctl(&["eval", create]).await;
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("in", Outcome::Receipt);
+    route_table.add_egress("out", 1);
+    let sources = vec![source_from_toml(
+        "queue = 'typed'\ndeclare.type = 'classic'",
+    )];
+    let sinks = vec![sink_from_toml("queue = 'untyped'\ndeclare = {}")];
+    let broker = broker(&format!("{}/qq", rabbit.url()));
+    Harness::start(broker, route_table, sources, sinks)
+        .await
+        .stop()
+        .await;
+    let queues = rabbit
+        .ctl(&["list_queues", "-s", "-p", "qq", "name", "type"])
+        .await;
+    let mut queues = Vec::from_iter(queues.lines());
+    queues.sort_unstable();
+    assert_eq!(queues, ["typed\tclassic", "untyped\tquorum"]);
+}
+
+async fn probe_reports_a_declaration_that_differs(rabbit: &Rabbit, client: &Client) {
+    quorum_queue(client, "differs").await;
+    let config = ConnectorConfig {
+        broker: broker(&rabbit.url()),
+        sources: vec![
+            source_from_toml("queue = 'differs'\ndeclare.type = 'quorum'"),
+            source_from_toml("queue = 'differs'\ndeclare.type = 'classic'"),
+        ],
+        sinks: vec![sink_from_toml(
+            "exchange = 'amq.topic'\ndeclare.type = 'fanout'\nbind.queue = 'differs'",
+        )],
+        drain_timeout: DRAIN_TIMEOUT,
+    };
+    let texts = probe(&config).await;
+    let differs = Vec::from_iter(texts.iter().map(|text| text.contains("inequivalent arg")));
+    assert_eq!(differs, [false, false, true, true, false], "{texts:#?}");
+    assert_eq!(texts[4], "queue `differs` exists");
 }
 
 async fn source_binds_a_queue_with_each_key(rabbit: &Rabbit) {

@@ -20,7 +20,7 @@ use weida_engine::{
     AckOn, ConnectionState, DeliveryClass, DropCause, MemoryRouteTable, Outcome, Pattern, Refusal,
     Reply, RouteId, RouteTable,
 };
-use weida_testkit::{Process, Ready, eventually, free_address};
+use weida_testkit::{Process, Ready, eventually, eventually_some, free_address};
 
 use crate::amqp::harness::{self, Harness, TIMEOUT, envelope, route};
 
@@ -199,6 +199,9 @@ async fn rabbitmq_4() {
     broker_outcomes_map_to_route_outcomes(&rabbit, &client).await;
     probe_finds_queues_by_name(&rabbit, &client).await;
     crate::amqp::declaring::run(&rabbit, &client).await;
+    crate::amqp::declaring::classic_type_overrides_the_default_of_the_virtual_host(&rabbit).await;
+    annotations_without_the_prefix_become_properties(&rabbit, &client).await;
+    assert_quorum_queue_keeps_its_order(&rabbit, &client, "/queues/steps", Some(-1)).await;
     requests_and_replies_pass_through_the_broker(&rabbit, &client).await;
     paused_single_active_consumer_hands_over_in_order(&rabbit, &client).await;
     denied_routing_keys_do_not_block_other_messages(&rabbit, &client).await;
@@ -325,6 +328,90 @@ async fn paused_single_active_consumer_hands_over_in_order(rabbit: &Rabbit, clie
         }
         first.stop().await;
         second.stop().await;
+    }
+}
+
+async fn annotations_without_the_prefix_become_properties(rabbit: &Rabbit, client: &Client) {
+    use lapin::types::AMQPValue;
+    client.queue("hub").await;
+    let route_table = MemoryRouteTable::new();
+    let out = route_table.add_egress("out", 1);
+    let sinks = vec![sink("out", "/queues/hub")];
+    let connector = NodeHarness::start(
+        guest_broker_config(&rabbit.url()),
+        route_table,
+        vec![],
+        sinks,
+    );
+    connector.wait_connected("out").await;
+    let mut event = envelope("a", "1");
+    for (name, value) in [
+        ("amqp.annotation.iothub-connection-device-id", "pump-7"),
+        ("amqp.annotation.x-opt-site", "north"),
+        ("amqp.annotation.unit", "annotation"),
+        ("unit", "property"),
+    ] {
+        event.headers.push(name, value).unwrap();
+    }
+    assert_eq!(
+        timeout(TIMEOUT, out.push(event)).await,
+        Ok(Outcome::Accepted)
+    );
+    let properties = client.take("hub").await.properties;
+    let headers = properties.headers().as_ref().unwrap().inner();
+    for (name, value) in [
+        ("iothub-connection-device-id", "pump-7"),
+        ("x-opt-site", "north"),
+        ("unit", "property"),
+    ] {
+        assert_eq!(headers[name], AMQPValue::LongString(value.into()), "{name}");
+    }
+    connector.stop().await;
+}
+
+/// Pauses and restarts a route from the quorum queue `steps`, which has no delivery limit.
+async fn assert_quorum_queue_keeps_its_order(
+    rabbit: &Rabbit,
+    client: &Client,
+    address: &str,
+    delivery_limit: Option<i32>,
+) {
+    use lapin::types::{AMQPValue, FieldTable};
+    let mut arguments = FieldTable::default();
+    arguments.insert(
+        "x-queue-type".into(),
+        AMQPValue::LongString("quorum".into()),
+    );
+    if let Some(limit) = delivery_limit {
+        arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(limit));
+    }
+    client.queue_with("steps", arguments).await;
+    client.put_numbers("steps", 300).await;
+    for is_restart in [true, false] {
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress("in", Outcome::Receipt);
+        probe.stall();
+        let broker = guest_broker_config(&rabbit.url());
+        let connector =
+            NodeHarness::start(broker, route_table, vec![source("in", address)], vec![]);
+        let unsettled = || connector.metrics.prefetch_used.get();
+        assert!(eventually(|| unsettled() == 128, TIMEOUT).await);
+        if !is_restart {
+            probe.pause(true);
+            assert!(eventually(|| unsettled() == 0, TIMEOUT).await);
+            let is_back = || async { (client.ready("steps").await == 300).then_some(()) };
+            assert!(eventually_some(is_back, TIMEOUT).await.is_some());
+            probe.resume();
+            probe.pause(false);
+            for number in 0..300 {
+                let envelope = timeout(TIMEOUT, probe.next()).await.unwrap();
+                assert_eq!(envelope.payload, number.to_string());
+            }
+        }
+        connector.stop().await;
+        let expected = if is_restart { 300 } else { 0 };
+        let is_settled = || async { (client.ready("steps").await == expected).then_some(()) };
+        assert!(eventually_some(is_settled, TIMEOUT).await.is_some());
     }
 }
 
@@ -495,6 +582,11 @@ pub(crate) async fn rabbitmq_3_works_with_its_amqp10_plugin(rabbit: &Rabbit, cli
     assert_round_trip(guest_broker_config(&rabbit.url()), address, address, 10_000).await;
     assert!(client.is_settled("b01-old").await);
     assert_missing_queue_fails(rabbit, "/amq/queue/nowhere", address).await;
+    assert_quorum_queue_keeps_its_order(rabbit, client, "/amq/queue/steps", None).await;
+    crate::amqp::declaring::classic_type_accepts_a_queue_that_was_declared_without_it(
+        rabbit, client,
+    )
+    .await;
 }
 
 /// Starts a minimal broker script in its own process.

@@ -151,7 +151,7 @@ fn complete_example_is_valid() {
     let Topology::Declare(declared) = source.topology else {
         panic!("{:?}", source.topology);
     };
-    assert_eq!(declared.queues[0].kind, QueueKind::Quorum);
+    assert_eq!(declared.queues[0].kind, Some(QueueKind::Quorum));
     assert_eq!(declared.queues[0].arguments.len(), 1);
     assert_eq!(&*declared.bindings[0].routing_key, "eu.*.#");
     assert_eq!(own_queue.spec.route.filters, ["eu.*.#"]);

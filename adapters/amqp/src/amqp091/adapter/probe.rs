@@ -4,7 +4,7 @@ use weida_engine::Reason;
 use weida_engine::adapter::{ComponentError, ProbeResult};
 
 use super::connector::ConnectorConfig;
-use crate::amqp091::client::topology::{BrokerObject, Topology};
+use crate::amqp091::client::topology::{BrokerObject, SINGLE_ACTIVE_CONSUMER, Topology};
 use crate::amqp091::client::{ClientError, Connection, Pace, open};
 use crate::amqp091::config::ORIGINAL_EXCHANGE;
 use crate::amqp091::endpoints::QueueSource;
@@ -59,13 +59,13 @@ impl ConnectorConfig {
             )
         });
         for (route_name, topology, object) in objects {
-            let is_source = |source: &QueueSource| {
+            let is_source = |source: &&QueueSource| {
                 source.route.name == *route_name && object == BrokerObject::Queue(&source.queue)
             };
-            let is_source = self.sources.iter().any(is_source);
+            let source = self.sources.iter().find(is_source);
             results.push(ProbeResult {
                 route: Some(route_name.clone()),
-                result: verify(&connection, topology, object, is_source).await,
+                result: verify(&connection, topology, object, source).await,
             });
         }
         connection.close().await;
@@ -73,8 +73,42 @@ impl ConnectorConfig {
     }
 }
 
+/// Verifies one object. `source` is the route that consumes it.
 async fn verify(
     connection: &Connection,
+    topology: &Topology,
+    object: BrokerObject<'_>,
+    source: Option<&QueueSource>,
+) -> Result<String, ComponentError> {
+    if let Err(error) = object.check(connection).await {
+        return explain(&error, topology, object, source.is_some());
+    }
+    let mut topology = topology.clone();
+    let mut prefers_single_consumer = source.is_some_and(|source| source.prefers_single_consumer);
+    loop {
+        match topology.check_properties(connection, object).await {
+            Ok(()) => return Ok(format!("{object} exists")),
+            // The route omits these two arguments if the queue exists without them.
+            Err(ClientError::Exception { text, .. })
+                if prefers_single_consumer && text.contains(SINGLE_ACTIVE_CONSUMER) =>
+            {
+                prefers_single_consumer = false;
+                topology.remove_queue_argument(SINGLE_ACTIVE_CONSUMER);
+            }
+            Err(error) if topology.omit_refused_type(&error) => {}
+            Err(error) => return Err(failure(&error, object)),
+        }
+    }
+}
+
+fn failure(error: &ClientError, object: BrokerObject<'_>) -> ComponentError {
+    let reason = Reason::from(format!("{object}: {error}"));
+    ComponentError::from_reason(&reason.or_remedy(error.remedy()))
+}
+
+/// Returns what the failure of a passive declaration means for the route.
+fn explain(
+    error: &ClientError,
     topology: &Topology,
     object: BrokerObject<'_>,
     is_source: bool,
@@ -84,9 +118,10 @@ async fn verify(
     // The owner may then be this route in a running gateway.
     let declares_exclusive = (topology.declared())
         .is_some_and(|declared| declared.queues.iter().any(|queue| queue.exclusive));
-    let Err(error) = object.check(connection).await else {
-        return Ok(format!("{object} exists"));
-    };
+    let uses_default_exchange = !is_source
+        && matches!(object, BrokerObject::Queue(_))
+        && !topology.has_bindings()
+        && !matches!(topology, Topology::Declare(_));
     match error {
         // The gateway would declare the queue, but no binding would route messages to it. The name
         // is usually a typo.
@@ -118,11 +153,27 @@ async fn verify(
         ClientError::Exception { code: 405, .. } => Ok(format!(
             "{object} exists, and is exclusive to another connection"
         )),
-        _ => {
-            let reason = Reason::from(format!("{object}: {error}"));
-            Err(ComponentError::from_reason(
-                &reason.or_remedy(error.remedy()),
-            ))
-        }
+        // Since RabbitMQ 4.2.6, a passive declaration needs a permission on the queue. Publishing to
+        // it needs one on the default exchange only.
+        ClientError::Exception { code: 403, .. } if uses_default_exchange => Ok(format!(
+            "not tried: {object}, because the login has no permission on it"
+        )),
+        _ => Err(failure(error, object)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_publisher_to_a_queue_needs_no_permission_on_it() {
+        let text = "ACCESS_REFUSED".into();
+        let refused = ClientError::Exception { code: 403, text };
+        let passes =
+            |object, is_source| explain(&refused, &Topology::Passive, object, is_source).is_ok();
+        assert!(passes(BrokerObject::Queue("q"), false));
+        assert!(!passes(BrokerObject::Queue("q"), true));
+        assert!(!passes(BrokerObject::Exchange("x"), false));
     }
 }

@@ -26,7 +26,7 @@ pub enum Topology {
     Off,
     /// Checks that the route's queue or exchange exists.
     Passive,
-    /// Declares everything.
+    /// Declares everything, except an existing queue with [`Queue::uses_existing`].
     Declare(Declarations),
     /// Declares the queues and exchanges that do not exist, and all bindings.
     IfMissing(Declarations),
@@ -63,7 +63,7 @@ impl Exchange {
 }
 
 impl Queue {
-    /// Creates a durable classic queue.
+    /// Creates a durable queue of the virtual host's default type.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self {
@@ -85,23 +85,22 @@ impl Queue {
 
     /// Returns whether a confirmed persistent message in this queue survives a power loss.
     pub(crate) const fn is_durable(&self) -> bool {
-        self.durable && !self.exclusive && !matches!(self.kind, QueueKind::Stream)
+        self.durable && !self.exclusive && !matches!(self.kind, Some(QueueKind::Stream))
     }
 
     /// Returns whether the queue is a stream, by its `type` or its `arguments`.
     pub(crate) fn is_stream(&self) -> bool {
         let named = self.arguments.get("x-queue-type");
-        self.kind == QueueKind::Stream
+        self.kind == Some(QueueKind::Stream)
             || matches!(named, Some(Argument::Text(kind)) if kind == "stream")
     }
 
     fn arguments(&self) -> Table {
-        let kind = match self.kind {
-            // Old brokers do not support the argument.
-            QueueKind::Classic => None,
-            QueueKind::Quorum => Some("quorum"),
-            QueueKind::Stream => Some("stream"),
-        };
+        let kind = self.kind.map(|kind| match kind {
+            QueueKind::Classic => "classic",
+            QueueKind::Quorum => "quorum",
+            QueueKind::Stream => "stream",
+        });
         let exchange = &self.dead_letter_exchange;
         let key = &self.dead_letter_routing_key;
         let named = [
@@ -161,7 +160,8 @@ impl BrokerObject<'_> {
     async fn is_missing(self, connection: &Connection) -> Result<bool, ClientError> {
         match self.declare_passively(connection).await {
             Err(ClientError::Exception { code: 404, .. }) => Ok(true),
-            // A user may publish to a queue that it cannot inspect, or that is exclusive.
+            // A user may publish to a queue that is exclusive, or that it cannot inspect. Since
+            // RabbitMQ 4.2.6, a passive declaration needs a permission on the object.
             Ok(())
             | Err(ClientError::Exception {
                 code: 403 | 405, ..
@@ -210,6 +210,41 @@ impl Topology {
                 queue.arguments.remove(name);
             }
         }
+    }
+
+    /// Stops naming the type of classic queues if that has caused `error`, and returns whether it has.
+    ///
+    /// RabbitMQ 3.10 refuses the argument for a classic queue that was declared without it.
+    pub(crate) fn omit_refused_type(&mut self, error: &ClientError) -> bool {
+        let (Self::Declare(declared), ClientError::Exception { code: 406, text }) = (self, error)
+        else {
+            return false;
+        };
+        if !text.contains("'x-queue-type'") || !text.ends_with("current is none") {
+            return false;
+        }
+        let is_classic = |kind: &mut QueueKind| *kind == QueueKind::Classic;
+        let mut queues = declared.queues.iter_mut();
+        queues.any(|queue| queue.kind.take_if(is_classic).is_some())
+    }
+
+    /// Checks that the route's declaration of an existing `object` matches it, by making that
+    /// declaration. This changes nothing at the broker.
+    pub(crate) async fn check_properties(
+        &self,
+        connection: &Connection,
+        object: BrokerObject<'_>,
+    ) -> Result<(), ClientError> {
+        let Self::Declare(_) = self else {
+            return Ok(());
+        };
+        let mut declared = Declarations::default();
+        match object {
+            BrokerObject::Queue(name) => declared.queues.extend(self.queue(name).cloned()),
+            BrokerObject::Exchange(name) => declared.exchanges.extend(self.exchange(name).cloned()),
+        }
+        let declare = declared.declare_on_new_channel(connection);
+        with_response_timeout(&connection.progress, declare).await
     }
 
     fn exchange(&self, name: &str) -> Option<&Exchange> {
@@ -263,16 +298,29 @@ impl Topology {
         any
     }
 
-    /// Declares the missing objects in [`IfMissing`](Self::IfMissing) mode, on short-lived
-    /// channels. Does nothing in the other modes. Returns whether it created a queue.
+    /// Declares the missing objects that are otherwise used as they are, on short-lived channels.
+    /// Returns whether it created a queue.
     pub(crate) async fn declare_missing(
         &self,
         connection: &Connection,
     ) -> Result<bool, ClientError> {
-        let Self::IfMissing(declared) = self else {
-            return Ok(false);
-        };
+        let declared = self.if_missing();
         with_response_timeout(&connection.progress, declared.declare_missing(connection)).await
+    }
+
+    /// Returns the declarations for [`declare_missing`](Self::declare_missing).
+    fn if_missing(&self) -> Declarations {
+        match self {
+            Self::Off | Self::Passive => Declarations::default(),
+            Self::IfMissing(declared) => declared.clone(),
+            Self::Declare(declared) => {
+                let queues = declared.queues.iter().filter(|queue| queue.uses_existing);
+                Declarations {
+                    queues: queues.cloned().collect(),
+                    ..Declarations::default()
+                }
+            }
+        }
     }
 
     pub(crate) fn has_bindings(&self) -> bool {
@@ -419,7 +467,10 @@ impl Declarations {
                 .is_missing(connection)
                 .await?
             {
-                missing.queues.push(queue.clone());
+                missing.queues.push(Queue {
+                    uses_existing: false,
+                    ..queue.clone()
+                });
             }
         }
         if missing != Self::default() {
@@ -435,7 +486,8 @@ impl Declarations {
         result.map(drop)
     }
 
-    /// Declares everything, and returns the name of the first queue.
+    /// Declares everything but the queues that are used as they are, and returns the name of the first
+    /// queue.
     async fn declare(&self, channel: &Channel) -> Result<Option<Box<str>>, ClientError> {
         for exchange in &self.exchanges {
             channel
@@ -443,7 +495,7 @@ impl Declarations {
                 .await?;
         }
         let mut first = None;
-        for queue in &self.queues {
+        for queue in self.queues.iter().filter(|queue| !queue.uses_existing) {
             first.get_or_insert(channel.declare_queue(queue, queue.arguments()).await?);
         }
         for binding in &self.bindings {

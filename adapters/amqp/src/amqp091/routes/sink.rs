@@ -172,6 +172,9 @@ impl ExchangePublisher {
                 channel.close().await;
                 end
             }
+            Err(cause) if self.config.topology.omit_refused_type(&cause) => {
+                return ControlFlow::Continue(());
+            }
             Err(cause) => {
                 self.report_failure(&cause);
                 SessionEnd::Failed

@@ -292,6 +292,7 @@ impl QueueConsumer {
                 let topology = &mut self.config.topology;
                 topology.remove_queue_argument(SINGLE_ACTIVE_CONSUMER);
             }
+            Err(error) if self.config.topology.omit_refused_type(&error) => {}
             Err(error) => {
                 if error.code() == Some(404) {
                     self.missing_since.get_or_insert_with(Instant::now);

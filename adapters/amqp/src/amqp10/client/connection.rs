@@ -341,6 +341,27 @@ impl BrokerConnection {
         let _: Result<Result<(), ClientError>, _> = timeout(CLOSE_TIMEOUT, ended).await;
     }
 
+    /// Ends the route's session, and begins another once the broker has confirmed that.
+    pub(crate) async fn restart_session(&mut self) -> Result<(), ClientError> {
+        self.machine.close_session(self.session);
+        self.machine.set_full(false);
+        let attach_timeout = self.attach_timeout;
+        let progress = self.progress.clone();
+        let ended = async {
+            while self.machine.has_ending_sessions() {
+                self.next().await?;
+            }
+            Ok(())
+        };
+        let ended = progress.timeout(attach_timeout, ended).await;
+        ended.unwrap_or(Err(ClientError::Timeout))?;
+        self.session = self
+            .machine
+            .begin_session()
+            .ok_or(ClientError::Detached(None))?;
+        Ok(())
+    }
+
     /// Sends `close` and shuts the socket down.
     pub(crate) async fn close(mut self) {
         self.machine.close(None);

@@ -20,12 +20,15 @@ mod source;
 mod streams;
 mod subscriptions;
 
+use std::collections::HashSet;
+
 use tracing::warn;
 use weida_engine::{ConnectionState, HeaderNames, Reason, RouteId};
 
 use self::outcomes::Fault;
 use crate::amqp10::client::{ClientError, Product};
 use crate::amqp10::codec::{Condition, Message, Value};
+use crate::amqp10::routes::mapping::to_text;
 use crate::commands;
 use crate::metrics::BrokerMetrics;
 
@@ -45,6 +48,57 @@ pub(crate) enum ServeEnd {
     /// The broker ended the link, possibly because of one message. The route reconnects without a
     /// delay.
     Interrupted,
+}
+
+/// Removes from a message what `product` must not get, and moves what it takes only elsewhere.
+/// Returns the number of removed headers.
+fn adapt_to_broker(message: &mut Message, product: Product, allowed: &HeaderNames) -> u64 {
+    let mut removed = remove_commands(message, product, allowed);
+    // RabbitMQ 4 ends the session at an annotation whose key lacks `x-`, as on every event of Azure
+    // IoT Hub.
+    if product == Product::RabbitMq {
+        removed += move_reserved_annotations(message);
+    }
+    removed
+}
+
+/// Turns the annotations whose keys lack `x-` into application properties. Returns how many it
+/// dropped instead, because a property has their name.
+fn move_reserved_annotations(message: &mut Message) -> u64 {
+    let Value::Map(annotations) = &mut message.message_annotations else {
+        return 0;
+    };
+    let is_extension = |key: &Value| key.as_text().is_some_and(|name| name.starts_with("x-"));
+    let reserved: Vec<_> = annotations
+        .extract_if(.., |(key, _)| !is_extension(key))
+        .collect();
+    if reserved.is_empty() {
+        return 0;
+    }
+    let mut properties = match std::mem::take(&mut message.application_properties) {
+        Value::Map(properties) => properties,
+        _ => Vec::new(),
+    };
+    let names = properties.iter().filter_map(|(key, _)| key.as_text());
+    let mut names: HashSet<Box<str>> = names.map(Box::from).collect();
+    let mut dropped = 0;
+    for (key, value) in reserved {
+        let name: Box<str> = key.as_text().unwrap_or_default().into();
+        if !names.insert(name.clone()) {
+            dropped += 1;
+            continue;
+        }
+        let value = match value {
+            // An application property has a simple type. [AMQP10 3.2.5]
+            Value::List(_) | Value::Map(_) | Value::Array(_) => {
+                Value::String(to_text(&value).0.into())
+            }
+            simple => simple,
+        };
+        properties.push((Value::String(name), value));
+    }
+    message.application_properties = Value::Map(properties);
+    dropped
 }
 
 /// Removes the headers that would command the broker, except those in `allowed`. Returns their

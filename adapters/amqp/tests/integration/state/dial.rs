@@ -389,3 +389,24 @@ async fn link_error_detaches_without_closing() {
     let sent = broker.received();
     assert!(matches!(&*sent, [.., (0, Performative::Detach(detach))] if !detach.closed));
 }
+
+/// RabbitMQ 4.3 does this after a consumer timeout, and waits for the settlement.
+#[tokio::test(start_paused = true)]
+async fn deliveries_that_the_broker_releases_are_settled() {
+    let (mut broker, _) = Broker::attaching(Role::Receiver);
+    broker.respond(Role::Sender);
+    broker.received();
+    let released = |role, settled| {
+        Performative::Disposition(Disposition {
+            role,
+            first: 3,
+            last: Some(5),
+            settled,
+            state: Some(DeliveryState::Released),
+        })
+    };
+    broker.send(released(Role::Sender, true));
+    assert!(broker.received().is_empty());
+    broker.send(released(Role::Sender, false));
+    assert_eq!(broker.received(), [(0, released(Role::Receiver, true))]);
+}

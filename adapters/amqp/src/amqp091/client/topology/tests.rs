@@ -3,7 +3,7 @@ use super::*;
 #[test]
 fn queue_type_and_dead_letter_exchange_become_arguments() {
     let queue = Queue {
-        kind: QueueKind::Quorum,
+        kind: Some(QueueKind::Quorum),
         dead_letter_exchange: Some("dlx".into()),
         ..Queue::new("orders")
     };
@@ -33,7 +33,7 @@ fn topic_binding_matches_by_words() {
 #[test]
 fn streams_and_temporary_queues_are_not_durable() {
     let stream = Queue {
-        kind: QueueKind::Stream,
+        kind: Some(QueueKind::Stream),
         ..Queue::new("log")
     };
     let transient = Queue {

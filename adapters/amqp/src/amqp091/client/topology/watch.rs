@@ -46,15 +46,7 @@ impl Topology {
         let mut previous = Ok(());
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let result = match self {
-                Self::Off | Self::Passive => return std::future::pending().await,
-                Self::Declare(declared) => {
-                    Box::pin(declared.declare_on_new_channel(connection)).await
-                }
-                Self::IfMissing(declared) => Box::pin(declared.declare_missing(connection))
-                    .await
-                    .map(drop),
-            };
+            let result = Box::pin(self.declare_again(connection)).await;
             if let Err(error @ ClientError::Exception { .. }) = &result
                 && result != previous
             {
@@ -62,5 +54,13 @@ impl Topology {
             }
             previous = result;
         }
+    }
+
+    async fn declare_again(&self, connection: &Connection) -> Result<(), ClientError> {
+        self.if_missing().declare_missing(connection).await?;
+        if let Self::Declare(declared) = self {
+            declared.declare_on_new_channel(connection).await?;
+        }
+        Ok(())
     }
 }

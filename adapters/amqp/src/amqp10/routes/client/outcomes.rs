@@ -112,8 +112,11 @@ pub(super) fn not_accepted(
     is_rabbitmq: bool,
 ) -> Outcome {
     match state {
+        Some(DeliveryState::Rejected(Some(error))) if is_rabbitmq && is_queue_down(error) => {
+            Outcome::Unavailable
+        }
         Some(DeliveryState::Rejected(Some(error))) => rejected(error, address),
-        // RabbitMQ sends no error when a full queue rejects a message.
+        // Before 4.3, RabbitMQ sends no error when a full queue rejects a message.
         Some(DeliveryState::Rejected(None)) if is_rabbitmq => Outcome::Refused(Refusal::QueueFull),
         Some(DeliveryState::Rejected(None)) => Outcome::Uncertain,
         // An `undeliverable-here` message must not be sent on this link again. [AMQP10 3.4.5]
@@ -134,6 +137,13 @@ pub(super) fn not_accepted(
         )
         | None => Outcome::Unavailable,
     }
+}
+
+/// Returns whether RabbitMQ has rejected a message because its queue is down. RabbitMQ 4.3 reports that
+/// as `precondition-failed`. The other cause of that condition is an invalid address in `to`.
+fn is_queue_down(error: &ErrorBody) -> bool {
+    let description = error.description.as_deref().unwrap_or_default();
+    error.is(Condition::PreconditionFailed) && !description.contains("'to'")
 }
 
 fn rejected(error: &ErrorBody, address: &str) -> Outcome {
@@ -209,6 +219,26 @@ mod tests {
                     "{error:?}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn failed_precondition_is_an_outage_at_rabbitmq_only() {
+        for (description, is_rabbitmq, expected) in [
+            ("queue is unavailable", true, Outcome::Unavailable),
+            ("queue is unavailable", false, Outcome::Uncertain),
+            (
+                "bad 'to' address string: /queues/",
+                true,
+                Outcome::Uncertain,
+            ),
+        ] {
+            let error = ErrorBody::new(Condition::PreconditionFailed, description);
+            let state = DeliveryState::Rejected(Some(error));
+            assert_eq!(
+                not_accepted(Some(&state), "/queues/a", is_rabbitmq),
+                expected
+            );
         }
     }
 

@@ -22,7 +22,7 @@ use weida_engine::{
 
 use super::outcomes::{EndCause, denied_topic, not_accepted};
 use super::reserved::check_destination;
-use super::{ServeEnd, link_ended, remove_commands};
+use super::{ServeEnd, adapt_to_broker, link_ended};
 use crate::amqp10::client::address::address_of;
 use crate::amqp10::client::remedy;
 use crate::amqp10::client::{BrokerConnection, ClientError, LinkRequest, Product};
@@ -371,7 +371,7 @@ impl SendingLink<'_> {
         let writer = &*self.writer;
         let config = &writer.config;
         let mut message = from_envelope(envelope, &subject, 0, now);
-        let removed = remove_commands(&mut message, self.product, &writer.allowed_headers);
+        let removed = adapt_to_broker(&mut message, self.product, &writer.allowed_headers);
         add(&writer.metrics.headers_dropped, removed);
         let headers = &envelope.headers;
         let is_transient = [DURABLE, PERSISTENT]

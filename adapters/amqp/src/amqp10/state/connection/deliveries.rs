@@ -143,18 +143,31 @@ impl Connection {
     }
 
     pub(super) fn on_disposition(&mut self, channel: u16, disposition: Disposition) {
-        // A sender's disposition needs no action, because we settle first.
-        if disposition.role == Role::Sender {
-            return;
-        }
         let Some(session) = self.sessions.get_mut(&channel) else {
             return;
         };
+        let last = disposition.last.unwrap_or(disposition.first);
+        if disposition.role == Role::Sender {
+            // After a consumer timeout, RabbitMQ 4.3 releases the deliveries itself, and sends the
+            // link nothing until they are settled. Other dispositions need no action, because we
+            // settle first.
+            let is_released = disposition.state == Some(DeliveryState::Released);
+            if is_released && !disposition.settled && self.client.is_some() && !session.ending {
+                let state = DeliveryState::Released;
+                session.write_disposition(
+                    Role::Receiver,
+                    disposition.first,
+                    last,
+                    state,
+                    &mut self.out,
+                );
+            }
+            return;
+        }
         let has_outcome = disposition.state.as_ref().is_some_and(is_terminal);
         if !(has_outcome || disposition.settled) {
             return;
         }
-        let last = disposition.last.unwrap_or(disposition.first);
         for (id, handle) in session.unsettled_between(disposition.first, last) {
             session.unsettled.remove(&id);
             if let Some(Link::Sender(link)) = session.links.get_mut(&handle) {

@@ -10,6 +10,9 @@
 //! A recall takes back the messages that have not reached the sink. They are released together and
 //! in order, after those at the sink have finished. Another consumer can then continue without
 //! overtaking them. The link also recalls messages whose locks would expire before their turn.
+//!
+//! At a RabbitMQ queue, recalled messages return with the end of the session instead. A quorum queue
+//! without a delivery limit puts a released message at its back, as RabbitMQ 4.2 does.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -30,7 +33,7 @@ use crate::amqp10::codec::{DeliveryState, Message, Value};
 use crate::amqp10::routes::client::prefetch::{MessageLock, Prefetch};
 use crate::amqp10::routes::client::replies::ReplySender;
 use crate::amqp10::routes::client::streams::StreamKind;
-use crate::amqp10::routes::client::{ServeEnd, remove_commands};
+use crate::amqp10::routes::client::{ServeEnd, adapt_to_broker};
 use crate::amqp10::routes::intake::decode;
 use crate::amqp10::routes::mapping::{
     JMS_REPLY_TO, ReplyTo, disposition, encode_message, rejected,
@@ -183,6 +186,10 @@ impl<'a> ReceivingLink<'a> {
             let is_consuming = self.state == ReceiveState::Consuming;
             if is_idle && self.stream.is_some() || is_consuming && self.position.check_time(now) {
                 connection.machine().detach(self.link, None);
+                // RabbitMQ 4 requeues the messages at the detach, and RabbitMQ 3 only with the session.
+                if self.returns_with_session() {
+                    connection.restart_session().await?;
+                }
                 return Ok(None);
             }
             let position_deadline = if is_consuming {
@@ -210,6 +217,11 @@ impl<'a> ReceivingLink<'a> {
             }
             self.accept_admitted(connection);
         }
+    }
+
+    /// Returns whether recalled messages stay unsettled until the session ends.
+    fn returns_with_session(&self) -> bool {
+        self.stream == Some(StreamKind::RabbitMq) && self.state != ReceiveState::Consuming
     }
 
     /// Returns whether the session window must not be extended. What it already allows takes the
@@ -242,9 +254,10 @@ impl<'a> ReceivingLink<'a> {
     /// Withdraws or restores credit, and releases recalled messages.
     fn update_state(&mut self, is_stopping: bool, connection: &mut BrokerConnection, now: Instant) {
         // Only a new link reads the released messages of a stream again.
-        let must_reattach = self.state != ReceiveState::Consuming
+        let must_reread = self.state != ReceiveState::Consuming
             && self.position.is_known()
             && self.stream.is_some();
+        let must_reattach = must_reread || self.returns_with_session();
         self.quiet_at.take_if(|at| *at <= now);
         self.is_overdue &= self.source.outstanding() > 0;
         let must_wait = must_reattach || self.is_overdue || self.quiet_at.is_some();
@@ -394,7 +407,7 @@ impl<'a> ReceivingLink<'a> {
         };
         let until = now + self.reader.config.route.timeout.unwrap_or(REPLY_TIMEOUT);
         let mut reply = reply_to.message(&ack.outcome);
-        remove_commands(&mut reply, connection.product(), &HeaderNames::default());
+        adapt_to_broker(&mut reply, connection.product(), &HeaderNames::default());
         let node = (reply_to.address, jms_kind);
         self.replies
             .push(ack.tag, node, encode_message(&reply), until);
@@ -466,6 +479,9 @@ impl<'a> ReceivingLink<'a> {
             state = rejected(DropCause::TooLarge);
         }
         add(&metrics.nacked, state != DeliveryState::Accepted);
+        if state == DeliveryState::Released && self.returns_with_session() {
+            return;
+        }
         connection.machine().settle(self.link, &delivery, state);
     }
 }
