@@ -51,7 +51,7 @@ const fn reasons_for(cause: LossCause) -> &'static [Reason] {
         LossCause::DiscardedByQueue => &[NoRoom, OperatorSaidSo, Damage],
         LossCause::SessionEnded => &[SenderSaidSo, OperatorSaidSo, NoRoom],
         LossCause::SubscriberLeft => &[SenderSaidSo, OperatorSaidSo, LiveData],
-        LossCause::ConnectionLost => &[LiveData],
+        LossCause::ConnectionLost => &[LiveData, OperatorSaidSo],
     }
 }
 
@@ -126,6 +126,10 @@ const PLACES: &[(&str, &[Reason])] = &[
         &[NoRoom],
     ),
     ("adapters/mqtt/src/routes/client/requests.rs", &[Request]),
+    (
+        "adapters/mqtt/src/routes/listener/source.rs",
+        &[LiveData, NoRoom],
+    ),
     (
         "adapters/nats/src/routes/sink/requester/pending.rs",
         &[Request],

@@ -329,6 +329,22 @@ impl SourceHandle {
         if let Some(splitter) = &mut self.splitter {
             splitter.handle.set_when_slow(when_slow);
         }
+        self.apply_options();
+    }
+
+    /// Declares that the source is passing on its last messages. A route that keeps messages without
+    /// an acknowledgement then spools them instead of slowing the source down.
+    pub fn set_ending(&mut self) {
+        if std::mem::replace(&mut self.options.is_ending, true) {
+            return;
+        }
+        if let Some(splitter) = &mut self.splitter {
+            splitter.handle.set_ending();
+        }
+        self.apply_options();
+    }
+
+    fn apply_options(&self) {
         if let Some(active) = &self.active {
             self.ends.engine().update(|shared, now| {
                 shared.core.set_source_options(active.id, self.options, now);

@@ -274,6 +274,8 @@ pub(crate) struct SourceOptions {
     /// The source replays messages that the route has seen before. They are admitted even
     /// while the route is paused or its dead-letter store is full.
     pub(crate) replay: bool,
+    /// The source is about to end, so slowing it down would lose its messages.
+    pub(crate) is_ending: bool,
 }
 
 /// A message that the route has not admitted yet.

@@ -173,6 +173,7 @@ impl ConnectionDriver {
     ///
     /// Afterwards another connection may take over the session.
     pub(crate) fn release(mut self, will: Option<Publish>) -> ReleasedConnection {
+        self.report_discarded();
         // This queues the copies that wait for memory, which are older than the will.
         self.pacing = Pacing::default();
         if let Some(will) = will {
@@ -250,6 +251,9 @@ impl ConnectionDriver {
             self.apply_reload()?;
             let transaction = journal.atomic_batch();
             let read = self.poll_input(cx)?;
+            if self.final_input.is_some() {
+                self.handler.set_ending();
+            }
             let acks = &mut self.acks.queue;
             self.handler.report_window(acks.len());
             let settle = |serial, verdict| acks.settle(serial, verdict);
@@ -388,6 +392,13 @@ impl ConnectionDriver {
             Event::Disconnect(_) => count(PacketType::Disconnect),
             _ => {}
         }
+        if let Some(input) = &mut self.final_input
+            && input.is_discarding()
+            && let Event::Publish(publish) | Event::TooLarge { publish, .. } = &event
+        {
+            input.discard(publish);
+            return Ok(());
+        }
         match event {
             Event::Publish(publish) => self.on_publish(publish, None),
             Event::TooLarge {
@@ -467,13 +478,19 @@ impl ConnectionDriver {
     /// Returns whether reading is paused. Each condition clears, or ends in a timeout, without
     /// further input from the client, so a pause cannot deadlock.
     fn is_paused(&self) -> bool {
-        self.is_over_budget
-            || self.turns.is_waiting()
+        let final_input = self.final_input.as_deref();
+        self.turns.is_waiting()
             || self.write.control_bytes() > MAX_CONTROL_BYTES
+            || self.deferred_acks.len() >= MAX_DEFERRED_ACKS
+            || (self.must_publishes_wait() && !final_input.is_some_and(FinalInput::is_discarding))
+    }
+
+    /// Returns whether another publish would exceed a limit.
+    fn must_publishes_wait(&self) -> bool {
+        self.is_over_budget
             || self.handler.is_full()
             || self.handler.backlog_bytes() > MAX_BACKLOG_BYTES
             || self.acks.queue.len() >= self.max_unacknowledged()
-            || self.deferred_acks.len() >= MAX_DEFERRED_ACKS
             || self.rate_limiter.paused_until().is_some()
             || self.pacing.is_paused()
     }

@@ -219,6 +219,13 @@ impl ListenerMetrics {
         }
     }
 
+    /// Returns the number of messages that the listener has lost for `cause`.
+    #[must_use]
+    pub fn lost(&self, cause: LossCause) -> u64 {
+        let scope = self.scope.upgrade();
+        scope.map_or(0, |scope| scope.loss_counter(cause).get())
+    }
+
     pub(crate) fn suback(&self, code: ReasonCode) {
         let create = || super::suback_counter(&self.scope.upgrade().unwrap_or_default(), code);
         let mut subacks = self.subacks.lock();

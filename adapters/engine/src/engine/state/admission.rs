@@ -148,6 +148,7 @@ impl AdmissionCheck<'_> {
         match envelope.kept_while_room {
             None => Patience::Unlimited,
             Some(_) if self.options.replay || !self.settings.can_spool => Patience::Unlimited,
+            Some(Patience::WhileMoving) if self.options.is_ending => Patience::None,
             // The listener sees no progress until the route has taken all parts of a message.
             Some(Patience::WhileMoving) if envelope.is_part => Patience::Brief,
             Some(patience) => patience,

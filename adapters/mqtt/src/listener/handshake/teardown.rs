@@ -168,6 +168,18 @@ async fn clean_up(
         mut acks,
     } = driver.release(will);
     handler.flush(|serial, verdict| acks.settle(serial, verdict));
+    // The client's next connection waits for the session, so its messages cannot overtake these.
+    if handler.has_waiting_qos0() {
+        // Another client needs the slot of an evicted one.
+        if close_reason.cause != CloseCause::Evicted
+            && let Some(_permit) = server.shared.finisher.try_reserve(&handler)
+        {
+            let settled = |serial, verdict| acks.settle(serial, verdict);
+            handler.wait_for_qos0(settled).await;
+        }
+        handler.shed_qos0();
+        handler.flush(|serial, verdict| acks.settle(serial, verdict));
+    }
     // If no route results are outstanding, drop `acks` now. That records the state of the QoS 2
     // exchanges for a client that has already reconnected.
     let acks = (!handler.is_idle()).then_some(acks);

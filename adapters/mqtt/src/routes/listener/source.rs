@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use rustc_hash::FxHashMap;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use weida_engine::adapter::RouteStats;
 use weida_engine::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
 
@@ -432,6 +432,38 @@ impl SessionIngress {
         self.poll_settled(&mut cx, Instant::now(), settled);
     }
 
+    /// Makes the routes spool the QoS 0 messages that they keep, instead of letting them wait.
+    pub(crate) fn set_ending(&mut self) {
+        self.busy().iter_mut().for_each(RouteInput::set_ending);
+    }
+
+    /// Returns whether QoS 0 messages may be waiting for a full route.
+    pub(crate) fn has_waiting_qos0(&self) -> bool {
+        let mut busy = self.inputs.iter().flat_map(|inputs| &inputs.busy);
+        busy.any(RouteInput::has_waiting_qos0)
+    }
+
+    /// Waits up to [`QOS0_WAIT`] for the routes to take the QoS 0 messages of a connection that has
+    /// ended, and reports the results that arrive meanwhile.
+    pub(crate) async fn wait_for_qos0(
+        &mut self,
+        mut settled: impl FnMut(u64, PublishVerdict) + Send,
+    ) {
+        let taken = poll_fn(|cx| {
+            self.poll_settled(cx, Instant::now(), &mut settled);
+            match self.drop_deadline() {
+                Some(_) => Poll::Pending,
+                None => Poll::Ready(()),
+            }
+        });
+        let _: Result<(), _> = timeout(QOS0_WAIT, taken).await;
+    }
+
+    /// Spools the waiting QoS 0 messages that their routes keep, and drops the others.
+    pub(crate) fn shed_qos0(&mut self) {
+        self.busy().iter_mut().for_each(RouteInput::drop_qos0);
+    }
+
     /// Drops the publishes that are waiting for full routes. None of them has been acknowledged.
     pub(crate) fn abandon(&mut self) {
         self.busy().iter_mut().for_each(RouteInput::abandon);
@@ -480,7 +512,7 @@ impl SessionIngress {
         };
         let deadline = Instant::now() + QOS0_WAIT;
         if timeout_at(deadline, drain(&mut self)).await.is_err() {
-            self.busy().iter_mut().for_each(RouteInput::drop_qos0);
+            self.shed_qos0();
             drain(&mut self).await;
         }
     }

@@ -1,15 +1,25 @@
 //! Session takeover: two connections with the same client ID.
 
+use std::cell::Cell;
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 use weida_engine::config::{Count, PerSecond};
+use weida_engine::engine::{RouteSettings, SpoolPlan};
+use weida_engine::metrics::LossCause;
+use weida_engine::{
+    ConnectionState, DeliveryPlan, Keeps, MemoryRouteTable, Outcome, Patience, RouteTable,
+};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
-use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
+use weida_mqtt::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
+use weida_testkit::TIMEOUT;
 
 use crate::listener::common::log::LogCapture;
-use crate::listener::common::{Client, ConnectOptions, TestServer, config, password_config};
+use crate::listener::common::{
+    Client, ConnectOptions, TestServer, config, password_config, push_route,
+};
 
 #[tokio::test]
 async fn takeover_disconnects_the_old_client_with_0x8e() {
@@ -254,4 +264,74 @@ async fn flooding_connection_is_taken_over() {
     let flood = async { while old.stream.write_all(&PUBLISH.repeat(1000)).await.is_ok() {} };
     tokio::join!(flood, server.client_v4("same"));
     assert_eq!(server.metrics.takeovers_same.get(), 1);
+}
+
+/// Returns QoS 0 publishes to `data` with these numbers as their payloads.
+fn numbered(numbers: Range<u16>) -> Vec<u8> {
+    let packet = |number: u16| [b"\x30\x08\x00\x04data", &number.to_be_bytes()[..]].concat();
+    numbers.flat_map(packet).collect()
+}
+
+/// The short run has ended before the next one connects, and the long ones have not.
+#[tokio::test]
+async fn slowed_client_that_reconnects_loses_nothing_and_keeps_its_order() {
+    let route_table = MemoryRouteTable::new();
+    let settings = RouteSettings {
+        plan: DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(Patience::WhileMoving)),
+        spool: SpoolPlan::DEFAULT,
+        can_spool: true,
+        spools_only_copies: true,
+        buffer_messages: 8,
+        max_in_flight: 4,
+        ..RouteSettings::default()
+    };
+    route_table.add_route("in", settings);
+    let mut sink = route_table.sink(&"in".into()).unwrap();
+    sink.set_state(ConnectionState::Connected);
+    let mut config = config();
+    config.ingress = vec![push_route("in", "#")];
+    let server = TestServer::start(config, route_table.clone()).await;
+    let is_slow = Cell::new(true);
+    let script = async {
+        for numbers in [0..60, 60..500, 500..1000, 1000..1001] {
+            let mut client = server.client_v4("script").await;
+            client.send_raw(&numbered(numbers)).await;
+            client.disconnect(ReasonCode::Success).await;
+        }
+        is_slow.set(false);
+    };
+    let destination = async {
+        let mut batch = Vec::new();
+        for number in 0..=1000_u16 {
+            let received = timeout(TIMEOUT, sink.recv_many(&mut batch, 1)).await;
+            assert_eq!(received, Ok(Some(1)), "message {number}");
+            let delivery = batch.remove(0);
+            assert_eq!(delivery.envelope.payload[..], number.to_be_bytes());
+            if is_slow.get() {
+                sleep(Duration::from_millis(50)).await;
+            }
+            sink.complete([(delivery.id, Outcome::Receipt)]);
+        }
+    };
+    tokio::join!(script, destination);
+    assert_eq!(route_table.counters("in").dropped.total(), 0);
+}
+
+#[tokio::test]
+async fn messages_that_a_takeover_cannot_wait_for_are_counted() {
+    let mut config = config();
+    config.acl[0].rate = Some(weida_engine::access::acl::PublishRate {
+        messages_per_second: Some(PerSecond::new(10.0)),
+        ..Default::default()
+    });
+    let server = TestServer::with_config(config).await;
+    let mut old = server.client_v4("script").await;
+    old.send_raw(&numbered(0..200)).await;
+    old.disconnect(ReasonCode::Success).await;
+    server.client_v4("script").await;
+    let metrics = &server.metrics;
+    let processed = metrics.published_in(QoS::AtMostOnce, PublishResult::NoSubscriber);
+    let lost = metrics.lost(LossCause::ConnectionLost);
+    assert!(lost > 0);
+    assert_eq!(processed.get() + lost, 200);
 }

@@ -211,7 +211,7 @@ impl World {
                 } else {
                     WhenSlow::AsPlanned
                 },
-                replay: false,
+                ..SourceOptions::default()
             },
             source: 0,
             sites: match seed % 6 {

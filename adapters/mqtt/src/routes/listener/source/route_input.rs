@@ -218,6 +218,14 @@ impl RouteInput {
         self.handle.set_spool_when_slow(enabled);
     }
 
+    pub(super) fn set_ending(&mut self) {
+        self.handle.set_ending();
+    }
+
+    pub(super) const fn has_waiting_qos0(&self) -> bool {
+        self.waiting_qos0 > 0
+    }
+
     pub(super) fn report_window(&mut self, unacknowledged: usize, window: Option<usize>) {
         self.handle.report_window(unacknowledged, window);
     }
