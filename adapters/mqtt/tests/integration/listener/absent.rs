@@ -351,3 +351,29 @@ async fn shared_subscription_overflows_to_its_absent_member_in_order() {
         }
     }
 }
+
+#[tokio::test]
+async fn shared_copy_does_not_keep_the_queue_of_a_slow_member_in_memory() {
+    const FILES: u8 = 120;
+    let mut config = config();
+    config.limits.max_held_bytes = Size::new(1 << 20);
+    let server = TestServer::with_disk(config, &Disk::new()).await;
+    let mut worker = Client::connect(server.addr, options("worker")).await;
+    for filter in ["files", "$share/workers/jobs"] {
+        worker.subscribe(filter, QoS::AtLeastOnce).await;
+    }
+    let mut office = server.client("office").await;
+    for number in 0..FILES {
+        office.publish_acked("files", &vec![number; 100_000]).await;
+        office.publish_acked("jobs", &[number]).await;
+    }
+    let mut next_file = 0;
+    for _ in 0..2 * FILES {
+        let message = worker.next_message().await;
+        if message.topic.as_str() == "files" {
+            assert_eq!(message.payload[0], next_file);
+            next_file += 1;
+        }
+        worker.acknowledge(&message).await;
+    }
+}

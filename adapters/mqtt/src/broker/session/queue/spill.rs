@@ -28,10 +28,20 @@ impl OutboundQueue {
                 copy.payload_reservation = reserved;
                 return true;
             }
-            if !self.spill_one() {
+            if !self.spill_one() && !self.detach_shared() {
                 return false;
             }
         }
+    }
+
+    /// Keeps the unsent copies from shared subscriptions in this session for good, if memory has run
+    /// out. They and the copies behind them can then be spilled. Returns whether there were any.
+    fn detach_shared(&mut self) -> bool {
+        if !self.persister.is_durable() || !self.reservation.budget().is_exhausted() {
+            return false;
+        }
+        let copies = self.unsent.in_memory_mut();
+        copies.filter_map(|copy| copy.share.take()).count() > 0
     }
 
     /// Charges a copy beyond the queue's share, until the next commit frees it. Returns whether it
