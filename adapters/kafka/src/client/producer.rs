@@ -1,30 +1,59 @@
 //! An idempotent producer, and the meaning of its errors.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use krafka::__private::kafka_metadata;
+use krafka::__private::metadata::ClusterMetadata;
 use krafka::error::ErrorCode;
 use krafka::producer::murmur2;
 use krafka::{CloseOptions, KrafkaError, Record};
+use tokio::time::{Instant, sleep};
 use weida_engine::{DropCause, Outcome, Reason, Refusal};
 use weida_net::Disconnect;
 
-use super::{Broker, Client, explain};
+use super::{Broker, Client, REFRESH_INTERVAL, explain};
 use crate::config::Compression;
 
 /// The largest record that the library sends, with room for the request around it.
 const MAX_RECORD_BYTES: usize = 99 << 20;
 
+/// The largest batch that shares a request with others, by [`Record::estimated_size`]. It leaves room
+/// for the request around it, and for compression that makes it larger.
+pub(crate) const MAX_USUAL_BATCH_BYTES: usize = 850_000;
+
 /// How long the library retries a batch.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(crate) struct Producer(krafka::producer::Producer);
+/// A batch may be the cause when its leader has closed this many connections in a row. Until then,
+/// the library's retries add no duplicates.
+const SUSPICIOUS_CLOSES: u32 = 3;
+/// A connection that lasts longer may have been ended by a request's timeout, as in an outage.
+const SHORT_CONNECTION: Duration = Duration::from_secs(10);
+/// How often the connection of an unconfirmed batch is checked. The library reports no close.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The size of a producer's requests.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Requests {
+    /// Below 1,000,000 bytes. Azure Event Hubs closes the connection above 1,046,528.
+    Usual,
+    /// As large as a record needs.
+    Large,
+}
+
+pub(crate) struct Producer {
+    inner: krafka::producer::Producer,
+    metadata: Arc<ClusterMetadata>,
+}
 
 impl Producer {
     pub(crate) async fn open(
         client: &Client,
         broker: &Broker,
         compression: Compression,
+        requests: Requests,
     ) -> Result<Self, Disconnect> {
         let compression = match compression {
             Compression::None => krafka::Compression::None,
@@ -32,19 +61,26 @@ impl Producer {
             Compression::Snappy => krafka::Compression::Snappy,
             Compression::Lz4 => krafka::Compression::Lz4,
         };
+        let request_bytes = match requests {
+            Requests::Usual => 999_999,
+            Requests::Large => MAX_RECORD_BYTES + (1 << 20),
+        };
         // The outbox decides where a batch ends and when it is sent, and the route bounds memory.
         let builder = (client.kafka.producer())
             .compression(compression)
-            .batch_size(16 << 20)
+            .batch_size(request_bytes)
+            .max_request_size(request_bytes)
             .linger(Duration::from_secs(1))
             .buffer_memory(usize::MAX >> 4)
             .max_block(Duration::from_secs(10))
             .delivery_timeout(DELIVERY_TIMEOUT.max(broker.request_timeout() * 2))
             .metrics_push(false);
-        tokio::select! {
-            producer = builder.build() => producer.map(Self).map_err(|error| explain(&error)),
-            disconnect = client.watch() => Err(disconnect),
-        }
+        let inner = tokio::select! {
+            producer = builder.build() => producer.map_err(|error| explain(&error))?,
+            disconnect = client.watch() => return Err(disconnect),
+        };
+        let metadata = Arc::clone(kafka_metadata(&client.kafka));
+        Ok(Self { inner, metadata })
     }
 
     /// Queues the records of one batch. The returned future has the index and the error of each record
@@ -55,7 +91,7 @@ impl Producer {
     ) -> Result<impl Future<Output = Vec<(usize, KrafkaError)>> + use<>, KrafkaError> {
         let mut confirmations = Vec::with_capacity(records.len());
         for record in records {
-            confirmations.push(self.0.enqueue(record).await?);
+            confirmations.push(self.inner.enqueue(record).await?);
         }
         Ok(async move {
             let mut errors = Vec::new();
@@ -66,16 +102,49 @@ impl Producer {
         })
     }
 
+    /// Returns a future that completes when the leader of a partition keeps accepting connections
+    /// and closing them. Kafka does so at a request above `socket.request.max.bytes`, which the
+    /// library sends again and again. Cancel safe.
+    pub(crate) fn leader_keeps_closing(
+        &self,
+        topic: Arc<str>,
+        partition: usize,
+    ) -> impl Future<Output = ()> + use<> {
+        let metadata = Arc::clone(&self.metadata);
+        let partition = i32::try_from(partition).unwrap_or(i32::MAX);
+        async move {
+            let mut closes = 0;
+            while closes < SUSPICIOUS_CLOSES {
+                sleep(CHECK_INTERVAL).await;
+                let connecting = Box::pin(metadata.get_leader_connection(&topic, partition));
+                let Ok(connection) = connecting.await else {
+                    closes = 0;
+                    sleep(REFRESH_INTERVAL).await;
+                    continue;
+                };
+                let started_at = Instant::now();
+                while connection.is_alive() {
+                    sleep(CHECK_INTERVAL).await;
+                }
+                if started_at.elapsed() < SHORT_CONNECTION {
+                    closes += 1;
+                } else {
+                    closes = 0;
+                }
+            }
+        }
+    }
+
     /// Sends the queued batches.
     pub(crate) fn flush(&self) {
         // The first poll closes the batches. The rest would only wait for them.
-        drop(self.0.flush().now_or_never());
+        drop(self.inner.flush().now_or_never());
     }
 
     /// Stops at once. A producer that is only dropped keeps sending.
     pub(crate) async fn close(self) {
         let at_once = CloseOptions::new().timeout(Duration::ZERO);
-        drop(self.0.close_with(at_once).await);
+        drop(self.inner.close_with(at_once).await);
     }
 }
 

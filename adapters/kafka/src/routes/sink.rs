@@ -3,6 +3,9 @@
 //! The library retries a batch for up to two minutes, and Kafka discards the copies. When it gives a
 //! batch up, it continues with the next one of the partition, which would break the order. So the
 //! [`Outbox`] passes it one batch per partition at a time.
+//!
+//! The library also retries a batch over which the broker closes the connection. The sink then
+//! replaces the producer, and the route finds out whether a record is a poison message.
 
 mod linger;
 mod outbox;
@@ -22,10 +25,10 @@ use weida_engine::{Delivery, DropCause, Outcome, Route, SinkHandle};
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 use self::linger::Linger;
-use self::outbox::{BatchResult, Outbox, Partitioning};
+use self::outbox::{BatchResult, CLOSED_AT_BATCH, Outbox, Partitioning};
 use super::ReportedState;
 use crate::client::inspect::{Inspection, Layout, inspect};
-use crate::client::producer::Producer;
+use crate::client::producer::{Producer, Requests};
 use crate::client::{Broker, Client, REFRESH_INTERVAL, explain, needs_new_client};
 use crate::config::{Compression, SinkConfig};
 use crate::topic::{INTERNAL_TOPICS, TOPIC_RULE, is_topic_name};
@@ -35,6 +38,9 @@ use crate::topic::{INTERNAL_TOPICS, TOPIC_RULE, is_topic_name};
 const KEEP_PRODUCER: Duration = Duration::from_secs(60);
 /// The most messages to take from the route at once.
 const RECEIVE_BATCH: usize = 1024;
+
+/// The result of a batch, or `None` if its leader keeps closing the connection.
+type SentBatch = BoxFuture<'static, Option<BatchResult>>;
 
 /// The producers of one connection.
 struct Producers {
@@ -124,8 +130,9 @@ impl Sink {
         client: &Client,
         link: OpenConnection<'_>,
     ) -> Result<Producers, Disconnect> {
+        let opening = Producer::open(client, &self.broker, self.compression(), Requests::Usual);
         let usual = tokio::select! {
-            producer = Producer::open(client, &self.broker, self.compression()) => producer?,
+            producer = opening => producer?,
             disconnect = link.interrupted() => return Err(disconnect),
         };
         Ok(Producers { usual, large: None })
@@ -138,7 +145,7 @@ impl Sink {
         outbox: &mut Outbox,
         link: OpenConnection<'_>,
     ) -> Disconnect {
-        let mut batches = FuturesUnordered::new();
+        let mut batches = FuturesUnordered::<SentBatch>::new();
         let mut inspection: Fuse<BoxFuture<'_, Inspection>> = Fuse::terminated();
         let mut interruption = std::pin::pin!(link.interrupted());
         let mut timer = std::pin::pin!(sleep_until(Instant::now()));
@@ -179,7 +186,10 @@ impl Sink {
                         return ending.unwrap_or(end);
                     }
                 }
-                Some(result) = batches.next() => outbox.finish(result),
+                Some(result) = batches.next() => match result {
+                    Some(result) => outbox.finish(result),
+                    None => return ending.unwrap_or(CLOSED_AT_BATCH),
+                },
                 received = self.handle.recv_many(&mut deliveries, RECEIVE_BATCH),
                     if !is_closed && ending.is_none() => is_closed = received.is_none(),
             }
@@ -199,6 +209,9 @@ impl Sink {
             }
             // The batches of one request finish together, and so start together.
             while let Some(Some(result)) = batches.next().now_or_never() {
+                let Some(result) = result else {
+                    return ending.unwrap_or(CLOSED_AT_BATCH);
+                };
                 outbox.finish(result);
             }
             if inspection.is_terminated() && (is_due || outbox.has_unknown_topics()) {
@@ -235,29 +248,35 @@ impl Sink {
         producers: &mut Producers,
         outbox: &mut Outbox,
         link: OpenConnection<'_>,
-    ) -> Result<Vec<BoxFuture<'static, BatchResult>>, Disconnect> {
-        let mut batches: Vec<BoxFuture<'_, _>> = Vec::new();
+    ) -> Result<Vec<SentBatch>, Disconnect> {
+        let mut batches: Vec<SentBatch> = Vec::new();
         while let Some(batch) = outbox.next_batch() {
-            if batch.needs_more_time && producers.large.is_none() {
+            if batch.is_large && producers.large.is_none() {
                 producers.large = tokio::select! {
                     opened = Box::pin(self.open_large(link)) => Some(opened?),
                     disconnect = link.interrupted() => return Err(disconnect),
                 };
             }
             let producer = match &producers.large {
-                Some((producer, _)) if batch.needs_more_time => producer,
+                Some((producer, _)) if batch.is_large => producer,
                 Some(_) | None => &producers.usual,
             };
             let confirmed = producer
                 .enqueue(batch.records)
                 .await
                 .map_err(|error| explain(&error))?;
+            let closed = producer.leader_keeps_closing(Arc::clone(&batch.topic), batch.partition);
             batches.push(Box::pin(async move {
-                BatchResult {
+                let errors = tokio::select! {
+                    biased;
+                    errors = confirmed => errors,
+                    () = closed => return None,
+                };
+                Some(BatchResult {
                     topic: batch.topic,
                     partition: batch.partition,
-                    errors: confirmed.await,
-                }
+                    errors,
+                })
             }));
         }
         if !batches.is_empty() {
@@ -273,7 +292,8 @@ impl Sink {
     async fn open_large(&self, link: OpenConnection<'_>) -> Result<(Producer, Client), Disconnect> {
         let broker = self.broker.for_transfers_of(self.route.max_message_bytes);
         let client = broker.connect(link.url).await?;
-        let producer = Producer::open(&client, &broker, self.compression()).await?;
+        let producer =
+            Producer::open(&client, &broker, self.compression(), Requests::Large).await?;
         Ok((producer, client))
     }
 

@@ -7,11 +7,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 use weida_engine::metrics::Gauge;
 use weida_engine::{Completer, Delivery, DeliveryPlan, Outcome, Reason, Refusal, Route};
-use weida_net::{Disconnect, DisconnectKind, Upload, Uploads};
+use weida_net::{Disconnect, DisconnectKind, Retry, Upload, Uploads};
 
 use crate::client::inspect::{Layout, Limits, Request};
 use crate::client::producer::{
-    check, classify, describe, java_partition, may_have_arrived, refuses_compression, refuses_time,
+    MAX_USUAL_BATCH_BYTES, check, classify, describe, java_partition, may_have_arrived,
+    refuses_compression, refuses_time,
 };
 use crate::client::{ClientError, Record};
 use crate::routes::headers::{RecordEncoder, ordering_key, record_time, restamp, source_partition};
@@ -32,6 +33,15 @@ const STUCK: Duration = Duration::from_secs(15);
 
 /// The size above which a record may outlast the usual timeout of a request on a slow line.
 const LARGE_RECORD_BYTES: usize = 48 << 10;
+
+/// The end of a producer whose batches may hold a poison message. The cluster is not down.
+pub(super) const CLOSED_AT_BATCH: Disconnect = Disconnect::new(
+    DisconnectKind::Lost,
+    "the broker closes the connection instead of confirming a record",
+)
+.with_remedy("Compare the record's size with the broker's `socket.request.max.bytes`.")
+.with_retry(Retry::Now)
+.route_only();
 
 /// How a message gets its partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,8 +68,9 @@ pub(super) struct Batch {
     pub(super) topic: Arc<str>,
     pub(super) partition: usize,
     pub(super) records: Vec<Record>,
-    /// Whether the batch is one record that the line is not known to carry in time.
-    pub(super) needs_more_time: bool,
+    /// Whether the batch is one record that exceeds a usual request, or that the line is not known
+    /// to carry in time.
+    pub(super) is_large: bool,
 }
 
 /// The outcome of a partition's batch.
@@ -123,6 +134,9 @@ pub(super) struct Outbox {
     ready: VecDeque<(Arc<str>, usize)>,
     /// The library sends all batches for a broker in one request, which has a fixed timeout.
     uploads: Uploads,
+    /// The upload of a record that exceeds a usual request. Nothing else starts meanwhile, because
+    /// it could share that request.
+    large_upload: Option<Upload>,
     batches: usize,
     /// The broker's gauge of unconfirmed messages.
     in_flight: Gauge,
@@ -146,6 +160,7 @@ impl Outbox {
             unknown: HashMap::new(),
             ready: VecDeque::new(),
             uploads: Uploads::new(Instant::now()),
+            large_upload: None,
             batches: 0,
             in_flight,
         }
@@ -311,6 +326,7 @@ impl Outbox {
                 && let Some(upload) = queue.upload.take()
             {
                 self.uploads.finish(upload, Instant::now());
+                self.large_upload.take_if(|large| *large == upload);
                 let ids = Vec::from_iter(sent.iter().map(|queued| queued.delivery.id));
                 self.completer.exempt_from_limits(&ids);
             }
@@ -336,7 +352,7 @@ impl Outbox {
     pub(super) fn next_batch(&mut self) -> Option<Batch> {
         let now = Instant::now();
         let room = self.uploads.room(now);
-        if room == 0 {
+        if room == 0 || self.large_upload.is_some() {
             return None;
         }
         loop {
@@ -348,6 +364,7 @@ impl Outbox {
             let mut sent = Vec::with_capacity(capacity);
             let mut records = Vec::with_capacity(capacity);
             let mut bytes = 0;
+            let mut estimated_bytes = 0;
             while records.len() < max_records
                 && let Some(queued) = queue.waiting.pop_front()
             {
@@ -360,16 +377,20 @@ impl Outbox {
                 }
                 record.partition = i32::try_from(index).ok();
                 // The library's estimate includes an allowance for a batch of its own.
-                let size = record.estimated_size().saturating_sub(name.len() + 64);
+                let estimate = record.estimated_size();
+                let size = estimate.saturating_sub(name.len() + 64);
                 if let Err((outcome, reason)) = check(&record, size) {
                     self.completer.fail(queued.delivery.id, outcome, reason);
                     continue;
                 }
-                if bytes + size > topic.batch_bytes.min(room) && !records.is_empty() {
+                let is_full = bytes + size > topic.batch_bytes.min(room)
+                    || estimated_bytes + estimate > MAX_USUAL_BATCH_BYTES;
+                if is_full && !records.is_empty() {
                     queue.waiting.push_front(queued);
                     break;
                 }
                 bytes += size;
+                estimated_bytes += estimate;
                 sent.push(queued);
                 records.push(record);
             }
@@ -379,11 +400,16 @@ impl Outbox {
                 queue.sent = Some((sent, topic.used_at));
                 queue.upload = Some(self.uploads.start(bytes, now));
                 self.batches += 1;
+                let exceeds_request = estimated_bytes > MAX_USUAL_BATCH_BYTES;
+                if exceeds_request {
+                    self.large_upload = queue.upload;
+                }
+                let needs_more_time = bytes > LARGE_RECORD_BYTES.max(self.uploads.window());
                 return Some(Batch {
                     topic: name,
                     partition: index,
                     records,
-                    needs_more_time: bytes > LARGE_RECORD_BYTES.max(self.uploads.window()),
+                    is_large: exceeds_request || needs_more_time,
                 });
             }
         }
@@ -400,6 +426,7 @@ impl Outbox {
         };
         if let Some(upload) = queue.upload.take() {
             self.uploads.finish(upload, Instant::now());
+            self.large_upload.take_if(|large| *large == upload);
         }
         let size = sent.len();
         self.batches -= 1;
@@ -474,8 +501,15 @@ impl Outbox {
             let (sent, _) = queue.sent.unzip();
             let sent = sent.unwrap_or_default();
             self.in_flight.dec_by(gauge_value(sent.len()));
-            // No record can end a connection, so none must be suspected of it.
-            (self.completer).interrupt(sent.iter().map(|queued| queued.delivery.id));
+            let ids = sent.iter().map(|queued| queued.delivery.id);
+            if *cause == CLOSED_AT_BATCH {
+                for id in ids {
+                    (self.completer).fail(id, Outcome::Indeterminate, reason.clone());
+                }
+            } else {
+                // In an outage, no record must be suspected.
+                self.completer.interrupt(ids);
+            }
             let waiting = queue.waiting.into_iter().map(|queued| queued.delivery);
             self.fail_all(waiting, &reason);
         }
