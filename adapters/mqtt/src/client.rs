@@ -30,6 +30,8 @@ mod filters;
 mod handshake;
 mod inbox;
 mod probe;
+mod quick_reconnects;
+mod reason_codes;
 mod reconnect;
 mod record;
 mod reload;

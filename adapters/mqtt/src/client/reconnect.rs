@@ -27,6 +27,7 @@ use super::connection::BrokerDriver;
 use super::dial::Dial;
 use super::dialect::{Dialect, Negotiation};
 use super::handshake::{AcceptedConnection, connect_packet, handshake};
+use super::quick_reconnects::QuickReconnects;
 use super::reload::{ClientSessions, ConnectionSetup, Update, Updates};
 use super::retirement::SessionRetirement;
 use super::session::ClientSession;
@@ -46,11 +47,9 @@ const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
 /// The reconnect delay after repeated takeovers, which stops the two processes from continually
 /// disconnecting each other.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
-/// This many reconnects after a denial within [`DENIAL_WINDOW`] have no delay.
-const MAX_QUICK_RECONNECTS: usize = 10;
-const DENIAL_WINDOW: Duration = Duration::from_secs(60);
 
-const DEFAULT_SESSION_EXPIRY: Duration = Duration::from_hours(7 * 24);
+/// A session with this Session Expiry Interval does not expire. [MQTT5 3.1.2.11.2]
+const NO_EXPIRY_SECS: u32 = u32::MAX;
 /// A broker may keep assigning messages to an absent member of a shared subscription.
 const SHARED_SESSION_EXPIRY: Duration = Duration::from_hours(1);
 /// A broker also queues requests, and does not tell their age.
@@ -96,8 +95,7 @@ pub(super) struct ConnectionHistory {
     /// The session expiry of the last connection.
     expiry_secs: u32,
     takeovers: VecDeque<Instant>,
-    /// The recent reconnects without a delay after a denial.
-    quick_reconnects: VecDeque<Instant>,
+    quick_reconnects: QuickReconnects,
     trial: TrialState,
 }
 
@@ -112,17 +110,6 @@ impl ConnectionHistory {
         }
         self.takeovers.clear();
         Retry::After(TAKEOVER_PAUSE)
-    }
-
-    /// Records a close over a denied message, and returns the delay before the next attempt.
-    fn denied(&mut self, now: Instant) -> Retry {
-        self.quick_reconnects
-            .retain(|time| now.duration_since(*time) < DENIAL_WINDOW);
-        if self.quick_reconnects.len() == MAX_QUICK_RECONNECTS {
-            return Retry::Backoff;
-        }
-        self.quick_reconnects.push_back(now);
-        Retry::Now
     }
 }
 
@@ -231,7 +218,7 @@ impl<D: Dial> BrokerConnection<D> {
             Some(time) => time.get(),
             None if self.is_short_lived => REQUEST_SESSION_EXPIRY,
             None if filters.any(TopicFilter::is_shared) => SHARED_SESSION_EXPIRY,
-            None => DEFAULT_SESSION_EXPIRY,
+            None => return NO_EXPIRY_SECS,
         };
         u32::try_from(expiry.as_secs()).unwrap_or(u32::MAX)
     }
@@ -315,12 +302,20 @@ impl<D: Dial> BrokerConnection<D> {
         url: &BrokerUrl,
         is_interrupted: bool,
     ) -> Disconnect {
+        let now = Instant::now();
+        let quick = &mut self.history.quick_reconnects;
+        let is_quick = match close_reason.denial {
+            Some(Denial::Named | Denial::AfterQos0) => quick.after_message(now),
+            // Without a message to explain it, this could repeat at every connection.
+            Some(Denial::Unnamed) => !is_interrupted && quick.within_limit(now),
+            None => false,
+        };
         let retry = match close_reason.kind {
             DisconnectKind::Redirected => self.redirected(close_reason, url),
-            DisconnectKind::TakenOver => self.history.taken_over(Instant::now()),
+            DisconnectKind::TakenOver => self.history.taken_over(now),
             DisconnectKind::Requested => Retry::Now,
             _ if is_interrupted => Retry::AtMost(MAX_DELAY_AFTER_INTERRUPT),
-            _ if close_reason.denial.is_some() => self.history.denied(Instant::now()),
+            _ if is_quick => Retry::Now,
             _ if close_reason.is_login_rejected() => Retry::Slow,
             _ => Retry::Backoff,
         };
@@ -390,6 +385,7 @@ impl<D: Dial> BrokerConnection<D> {
         let is_persistent = self.is_persistent();
         let wanted_secs = self.expiry_secs();
         let history = &mut self.history;
+        history.quick_reconnects.connected();
         history
             .negotiation
             .connected(accepted.dialect, Instant::now());
@@ -432,7 +428,7 @@ impl<D: Dial> BrokerConnection<D> {
         };
         let id = self.client_id.as_str();
         let period = match expiry_secs {
-            u32::MAX => "without a time limit".to_owned(),
+            NO_EXPIRY_SECS => "without a time limit".to_owned(),
             secs @ 172_800.. => format!("for {} days", secs / 86_400),
             secs => format!("for {} minutes", secs.div_ceil(60)),
         };
@@ -499,6 +495,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             if negotiation.failed(&candidates, attempt, &close_reason) {
                 Disconnect::new(close_reason.kind, close_reason.description).with_retry(Retry::Now)
             } else {
+                self.history
+                    .quick_reconnects
+                    .handshake_failed(&close_reason);
                 self.disconnect(&close_reason, url, false)
             }
         })?;
@@ -573,6 +572,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
                 () = &mut reconnect_requested => break CloseReason::planned(&Disconnect::REQUESTED),
                 () = when_woken(updates.available()) => {}
             }
+            self.history.quick_reconnects.reload();
             if !driver.reload(keeps_connect) {
                 driver.close_after_acks(CloseReason::new(DisconnectKind::Requested, RELOAD_REASON));
                 break driver.serve().await;
@@ -591,6 +591,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             progress.finish();
         }
         self.detect_denial(&mut close_reason);
+        self.session
+            .reason_codes
+            .disconnected(&close_reason, Instant::now());
         self.report_if_first(|first| first.disconnected(close_reason.kind));
         self.history.trial.disconnected(close_reason.kind);
 
@@ -605,15 +608,22 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         } else if close_reason.kind == DisconnectKind::Lost && close_reason.denial.is_none() {
             self.suspect_takeover();
         }
-        let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
+        let was_alone = is_interrupted && self.session.endpoints.sinks.is_suspect_pending();
+        let mut disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
         let reason = disconnect.reason_at(open.url);
-        self.session.disconnected(
+        let may_be_outage = self.session.disconnected(
             &close_reason,
             &reason,
             made_progress,
             dialect,
             updates.is_abandoned(),
         );
+        // A poison message costs a few connections. An outage would cost them without end.
+        let quick = &mut self.history.quick_reconnects;
+        if was_alone && !may_be_outage && quick.after_message(Instant::now()) {
+            // Unlike `Retry::Now`, this still fails over from a server that accepts no message.
+            disconnect.retry = Retry::AtMost(Duration::ZERO);
+        }
         if close_reason.send_code.is_some() {
             close(stream, write).await;
         }
@@ -653,6 +663,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             let broker = update.broker;
             let previous = &self.session.broker;
             self.pool.clear_redirect();
+            self.history.quick_reconnects.reload();
             if Dialect::candidates(&broker, 0) != Dialect::candidates(previous, 0) {
                 self.history.negotiation.restart();
             }

@@ -9,12 +9,13 @@ use tracing::{info, warn};
 use weida_engine::{DropCause, MessageId, Outcome, Reason, RouteId, Via};
 use weida_net::DisconnectKind;
 
-use super::close_reason::CloseReason;
+use super::close_reason::{CloseReason, Denial};
 use super::dialect::Dialect;
 use super::echo::EchoWindow;
 use super::echo_probe::EchoProbe;
 use super::filters::SessionFilters;
 use super::inbox::Inbox;
+use super::reason_codes::ReasonCodes;
 use super::record::{OutboxItem, OutboxStore, StoredOutgoing};
 use super::reload::Handover;
 use super::retained::RetainedTracker;
@@ -48,6 +49,7 @@ pub(super) struct ClientSession {
     /// in the store until they are retried.
     pub(super) retry_queue: Vec<StoredOutgoing>,
     pub(super) inbox: Inbox,
+    pub(super) reason_codes: ReasonCodes,
     /// Whether the broker's session was started by an earlier process, which may have left QoS 2
     /// exchanges unfinished. `None` before the first connection.
     pub(super) is_inherited: Option<bool>,
@@ -93,6 +95,7 @@ impl ClientSession {
             outbox: Outbox::default(),
             retry_queue: Vec::new(),
             inbox: Inbox::default(),
+            reason_codes: ReasonCodes::default(),
             is_inherited: None,
             retained: RetainedTracker::default(),
             echo: EchoWindow::default(),
@@ -260,7 +263,8 @@ impl ClientSession {
         self.endpoints.sinks.flush();
     }
 
-    /// Returns all unfinished deliveries to their routes, which decide what is resent.
+    /// Returns all unfinished deliveries to their routes, which decide what is resent. Returns
+    /// whether one is [uncertain](Outcome::Uncertain), because the broker may be at fault.
     ///
     /// `is_removed` means that a reload removed this broker and its routes now use another one.
     pub(super) fn disconnected(
@@ -270,7 +274,7 @@ impl ClientSession {
         made_progress: bool,
         dialect: Dialect,
         is_removed: bool,
-    ) {
+    ) -> bool {
         self.retirement.disconnected();
         self.store_accepted(true);
         if self.outbox.on_wire() > 0 {
@@ -297,12 +301,14 @@ impl ClientSession {
         let endpoints = &mut self.endpoints;
         let interrupted_qos2 = &mut self.interrupted_qos2;
         endpoints.sinks.flush();
-        endpoints
-            .sinks
-            .resync
-            .disconnected(is_suspect, Instant::now());
+        // The broker does not say which message at QoS 0 it has denied, so a resent value would end
+        // every connection.
+        let may_be_resent_value = is_suspect || close_reason.denial == Some(Denial::AfterQos0);
+        let resync = &mut endpoints.sinks.resync;
+        resync.disconnected(may_be_resent_value, Instant::now());
         let metrics = &self.metrics;
         let mut poison = None;
+        let mut is_uncertain = false;
         let removed = self.outbox.interrupt(|message| {
             let is_oldest_suspect = message.is_on_wire && std::mem::take(&mut is_suspect);
             let Some(pending) = message.item.pending.take() else {
@@ -324,6 +330,7 @@ impl ClientSession {
                 Some(outcome) => Some(outcome.clone()),
                 None => (!counts_as_attempt).then_some(Outcome::Unavailable),
             };
+            is_uncertain |= outcome == Some(Outcome::Uncertain);
             match outcome {
                 Some(outcome) => endpoints.complete(&pending, outcome, Some(reason.clone())),
                 None => endpoints.sinks.interrupt(&pending),
@@ -346,6 +353,7 @@ impl ClientSession {
         if let Some(stored_copy) = poison {
             self.outbox_store.delete(&stored_copy);
         }
+        is_uncertain
     }
 
     /// Records a message that is published with MQTT 3.1.1, which cannot carry its loop markers.

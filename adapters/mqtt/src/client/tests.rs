@@ -1,6 +1,7 @@
 //! Tests of the client against a scripted broker, with in-memory streams and paused time.
 
 mod artemis;
+mod bad_messages;
 mod delivery;
 mod dialects;
 mod filter_lists;

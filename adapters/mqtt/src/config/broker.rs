@@ -33,9 +33,10 @@ pub struct BrokerMqtt {
     pub client_id: Option<String>,
     /// The protocol version.
     pub version: VersionChoice,
-    /// How long the broker keeps messages while the gateway is disconnected. The default is 7 days,
-    /// or 1 hour for a session with a `shared` subscription, or 5 minutes if only request routes
-    /// that are not `idempotent` need the session. The broker may allow less. MQTT 5 only.
+    /// How long the broker keeps messages while the gateway is disconnected. By default there is no
+    /// limit, but it is 1 hour for a session with a `shared` subscription, and 5 minutes if only
+    /// request routes that are not `idempotent` need the session. The broker may allow less. MQTT 5
+    /// only.
     pub session_expiry: Option<Time<SECOND, YEAR>>,
     /// Discards the session at every connect, which makes routes from the broker at-most-once.
     pub clean_start: bool,

@@ -178,6 +178,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 self.requeued_at.get_or_insert(self.now);
                 continue;
             };
+            let code = self.session.reason_codes.choose(code, self.now);
             self.made_progress = true;
             let token = match qos {
                 QoS::ExactlyOnce => {

@@ -5,8 +5,6 @@ use weida_engine::config::Time;
 use super::*;
 use crate::codec::{Connack, Connect, Packet, ReasonCode, Version};
 
-const WEEK_SECS: u32 = 604_800;
-
 #[derive(Debug, Clone, Copy)]
 enum Answer {
     Accept,
@@ -53,7 +51,7 @@ async fn outage_of_any_length_changes_neither_version_nor_expiry() {
                 })
                 .await;
                 let expiry = connect.properties.session_expiry_secs;
-                assert_eq!(expiry, Some(WEEK_SECS), "{failures} x {failure:?} {time}");
+                assert_eq!(expiry, Some(u32::MAX), "{failures} x {failure:?} {time}");
             }
             fixture.kill().await;
         }
@@ -83,6 +81,7 @@ async fn broker_that_refuses_a_long_expiry_gets_a_shorter_one() {
         (Answer::Refuse(ReasonCode::QuotaExceeded), 100_000, 86_400),
         (Answer::Refuse(ReasonCode::ProtocolError), 600, 60),
         (Answer::Close, 7200, 3600),
+        (Answer::Close, 1_000_000, 604_800),
     ] {
         let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", 1));
         negotiate(&mut fixture, |_, _| Answer::Accept).await;

@@ -442,18 +442,17 @@ async fn denial_that_ends_the_connection_costs_only_the_messages_of_its_topic() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn denial_at_qos_0_blames_no_topic_and_reconnects_ten_times_without_a_delay() {
+async fn denial_at_qos_0_blames_no_topic_and_reconnects_without_a_delay() {
     let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 0));
     let start = Instant::now();
-    for attempt in 0..12 {
+    for attempt in 0..30 {
         let mut peer = fixture.accept_connection(false).await;
-        assert_eq!(start.elapsed().is_zero(), attempt <= 10);
         assert_eq!(fixture.metrics.unnamed_denials.load(Relaxed), attempt);
         drop(out.push(envelope("lab", "1")).await);
         peer.expect_publish().await;
         peer.write_raw(b"\xe0\x01\x87").await;
     }
-    assert!(start.elapsed() < Duration::from_secs(10));
+    assert!(start.elapsed().is_zero());
     fixture.stop().await;
 }
 

@@ -132,6 +132,10 @@ async fn resent_value_that_ends_the_connection_is_requested_less_and_less_often(
         let outcome = out.push(resent("a", "1"));
         peer.expect_publish().await;
         outcome.await;
+        if delays.len() == 3 {
+            // HiveMQ denies a message at QoS 0 in this way.
+            peer.write_raw(b"\xe0\x01\x87").await;
+        }
         if !is_poison {
             tokio::time::sleep(Duration::from_secs(6)).await;
         }

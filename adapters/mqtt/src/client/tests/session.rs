@@ -60,7 +60,7 @@ async fn a_fixed_version_is_never_changed() {
 
 #[tokio::test(start_paused = true)]
 async fn session_is_persistent_only_if_a_route_needs_it() {
-    for (qos, clean, expiry) in [(1, false, Some(604_800)), (0, true, None)] {
+    for (qos, clean, expiry) in [(1, false, Some(u32::MAX)), (0, true, None)] {
         let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", qos));
         let connect = fixture.accept_connection(false).await.connect.unwrap();
         assert_eq!(connect.client_id.as_str(), "gw");

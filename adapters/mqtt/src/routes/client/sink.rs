@@ -28,6 +28,8 @@ use crate::state::NegotiatedParams;
 const MAX_BATCH: usize = 128;
 /// After this many attempts with an unknown outcome, a route suspects a message of being poison.
 const SUSPECT_AFTER_ATTEMPTS: u32 = 2;
+/// Mosquitto 2.0 closes the connection over a deeper topic.
+const MAX_TOPIC_LEVELS: usize = 200;
 /// How long a request waits for its reply if it has no deadline.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A close within this time after a denied message is the broker's reaction to it.
@@ -456,7 +458,8 @@ impl BrokerSinks {
             max_message_bytes: sink.config.route.max_message_bytes,
             retain_available: self.retain_available,
         };
-        let publish = match sink.converter.publish(&delivery.envelope, limits, now) {
+        let publish = sink.converter.publish(&delivery.envelope, limits, now);
+        let publish = match publish.and_then(check_depth) {
             Ok(publish) => publish,
             Err((outcome, reason)) => {
                 sink.handle.fail(delivery.id, outcome, reason);
@@ -683,6 +686,11 @@ impl BrokerSinks {
         }
     }
 
+    /// Returns whether the connection holds a suspected poison message, which it sends alone.
+    pub(crate) const fn is_suspect_pending(&self) -> bool {
+        self.is_suspect_pending && self.pending > 0
+    }
+
     pub(crate) const fn is_empty(&self) -> bool {
         self.sinks.is_empty()
     }
@@ -690,6 +698,21 @@ impl BrokerSinks {
     pub(crate) const fn is_idle(&self) -> bool {
         self.batch.is_empty()
     }
+}
+
+/// Rejects a message whose topic has more than [`MAX_TOPIC_LEVELS`].
+fn check_depth(publish: Publish) -> Result<Publish, (Outcome, Reason)> {
+    if publish.topic.as_bytes().len() < MAX_TOPIC_LEVELS {
+        return Ok(publish);
+    }
+    let levels = publish.topic.as_str().split('/').count();
+    if levels <= MAX_TOPIC_LEVELS {
+        return Ok(publish);
+    }
+    let reason = format!(
+        "the topic has {levels} levels; the limit for an MQTT broker is {MAX_TOPIC_LEVELS}"
+    );
+    Err((Outcome::Dropped(DropCause::NameTooLong), reason.into()))
 }
 
 /// Returns whether the message is suspected of ending the connections that carry it.
