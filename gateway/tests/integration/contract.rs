@@ -6,6 +6,7 @@ mod kafka;
 
 use crate::common::contract::checks::{
     bad_message, failover_if_unreachable, lost_connection, one_slow_worker, outage, pause,
+    poison_message,
 };
 use crate::common::contract::{NO_ACKS, NO_CALLS, ONE_URL, contract};
 
@@ -14,6 +15,9 @@ contract! {
     pause: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except { zmq: NO_ACKS }.
     bad_message: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except { zmq: NO_ACKS }.
     lost_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
+        zmq: NO_ACKS,
+    }.
+    poison_message: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
         zmq: NO_ACKS,
     }.
     one_slow_worker: mqtt, amqp091, amqp10, nats, http, weida; except {

@@ -198,6 +198,41 @@ pub(crate) async fn lost_connection(peer: &dyn Peer) {
     assert_eq!(server.script.received(Answer::HangUp), ["a2"]);
 }
 
+/// A message that always ends the connection becomes a dead letter, and costs no other message.
+pub(crate) async fn poison_message(peer: &dyn Peer) {
+    let (server, mut gateway) = start(peer).await;
+    let rule = fail("a2", Answer::HangUp, usize::MAX);
+    server.script.answer_with(rule);
+    gateway.send(&MESSAGES);
+    let others = ["a1", "a3", "b1", "b2", "b3"];
+    server.expect(&gateway, &others, 1).await;
+}
+
+/// A message without an answer is sent again after the broker's timeout, or else on the next
+/// connection. The newest message of its topic still arrives last.
+pub(crate) async fn unanswered_message(peer: &dyn Peer) {
+    let (server, mut gateway) = start(peer).await;
+    if let Some(key) = peer.answer_timeout_key() {
+        gateway.set_config(&format!("{}\n{key} = '200ms'", gateway.config()));
+        let result = gateway.reload().await;
+        assert!(matches!(result, ReloadResult::Applied { .. }), "{result:?}");
+    }
+    // A sink may pipeline only after its first success.
+    gateway.send(&["c1"]);
+    server.expect(&gateway, &["c1"], 0).await;
+    server.script.answer_with(fail("a2", Answer::Ignore, 1));
+    gateway.send(&MESSAGES);
+    let is_ignored = || server.script.received(Answer::Ignore) == ["a2"];
+    gateway.wait_for("the message", is_ignored).await;
+    if peer.answer_timeout_key().is_none() {
+        // This is ten times the route's longest backoff.
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        assert!(!server.accepted().iter().any(|payload| payload == "a2"));
+        server.script.greet_with(Login::Accept);
+    }
+    server.expect(&gateway, &MESSAGES, 0).await;
+}
+
 /// A server with one worker gets through a backlog. It can answer ten calls within the timeout, and
 /// also runs those that have timed out.
 pub(crate) async fn one_slow_worker(peer: &dyn Peer) {

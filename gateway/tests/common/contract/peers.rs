@@ -49,6 +49,11 @@ pub(crate) trait Peer: Sync {
         (with_replies(&self.route_keys(url), timeout), String::new())
     }
 
+    /// Returns the key of the broker that limits the wait for a message's answer, if there is one.
+    fn answer_timeout_key(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Returns whether the adapter ignores `reconnect` after every refused connection.
     fn retries_refusals_slowly(&self) -> bool {
         false

@@ -25,6 +25,8 @@ pub(crate) enum Answer {
     Unknown(u16),
     /// The peer closes the connection without a response.
     HangUp,
+    /// The peer does not respond. It answers later messages if its protocol allows that.
+    Ignore,
 }
 
 /// The response to a login.

@@ -7,7 +7,7 @@ use weida_testkit::free_address;
 use crate::common::contract::gateway::InProcessGateway;
 use crate::common::contract::peers::Peer as _;
 use crate::common::contract::peers::kafka::{
-    INVALID_TIMESTAMP, Scripted, UNSUPPORTED_COMPRESSION_TYPE,
+    INVALID_TIMESTAMP, MAX_REQUEST_BYTES, Scripted, UNSUPPORTED_COMPRESSION_TYPE,
 };
 use crate::common::contract::script::{Answer, Script};
 
@@ -56,6 +56,26 @@ async fn route_waits_while_the_current_time_is_refused_too() {
     let accepted = script.received(Answer::Accept);
     assert_eq!(accepted, ["z1 restamped", "z2 restamped"]);
     assert_eq!(gateway.counters().dead_lettered.total(), 0);
+}
+
+#[tokio::test]
+async fn only_a_record_above_the_request_limit_is_dead_lettered() {
+    let script = Script::default();
+    let (_server, mut gateway) = Box::pin(start(&script)).await;
+    gateway.set_config(&format!("{}\nkafka.compression = 'none'", gateway.config()));
+    let result = gateway.reload().await;
+    assert!(matches!(result, ReloadResult::Applied { .. }), "{result:?}");
+    let sizes = [10, 840_000, 1_020_000, MAX_REQUEST_BYTES, 20];
+    let payloads = sizes.map(|bytes| "a".repeat(bytes));
+    gateway.send(&payloads.each_ref().map(String::as_str));
+    let is_done = || {
+        let counters = gateway.counters();
+        counters.delivered == 4 && counters.dead_lettered.total() == 1
+    };
+    gateway.wait_for("all outcomes", is_done).await;
+    let accepted = script.received(Answer::Accept);
+    let accepted = Vec::from_iter(accepted.iter().map(String::len));
+    assert_eq!(accepted, [10, 840_000, 1_020_000, 20]);
 }
 
 /// The Kafka client keeps a timer for a minute after each failed connection, so this test cannot

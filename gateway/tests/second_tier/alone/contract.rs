@@ -25,6 +25,12 @@ contract! {
     lost_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
         zmq: NO_ACKS,
     }.
+    poison_message: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
+        zmq: NO_ACKS,
+    }.
+    unanswered_message: mqtt, amqp091, amqp10, nats, postgres, kafka, http, weida; except {
+        zmq: NO_ACKS,
+    }.
     one_slow_worker: mqtt, amqp091, amqp10, nats, http, weida; except {
         postgres: NO_CALLS,
         kafka: NO_CALLS,

@@ -129,6 +129,7 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                         (CHANNEL_CLOSE, error(406, &format!("error {number}")))
                     }
                     Answer::HangUp => return None,
+                    Answer::Ignore => continue,
                 }
             }
             _ => continue,

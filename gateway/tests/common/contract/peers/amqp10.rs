@@ -89,6 +89,7 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                     Answer::Reject => rejected("amqp:decode-error", 0),
                     Answer::Unknown(number) => rejected("example:unknown", number),
                     Answer::HangUp => return None,
+                    Answer::Ignore => continue,
                 };
                 machine.settle(link, &delivery, state);
                 if let Some(reply_link) = reply_link {

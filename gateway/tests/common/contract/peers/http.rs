@@ -1,5 +1,6 @@
 //! A webhook.
 
+use std::future::pending;
 use std::net::SocketAddr;
 
 use data_encoding::BASE64;
@@ -19,6 +20,10 @@ impl Peer for Scripted {
 
     fn url(&self, address: &str, is_tls: bool) -> String {
         format!("{}://{address}", if is_tls { "https" } else { "http" })
+    }
+
+    fn answer_timeout_key(&self) -> Option<&'static str> {
+        Some("http.request_timeout")
     }
 
     fn route_keys(&self, _: &str) -> String {
@@ -57,6 +62,7 @@ async fn serve(stream: Stream, script: Script) -> Option<()> {
                 Answer::Reject => (422, 0),
                 Answer::Unknown(number) => (500, number),
                 Answer::HangUp => return None,
+                Answer::Ignore => return pending().await,
             },
         };
         let body = format!("error {number}");

@@ -1,5 +1,6 @@
 //! A Kafka broker with one partition for every topic. It speaks the oldest versions of each request.
 
+use std::future::pending;
 use std::net::SocketAddr;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -17,6 +18,9 @@ const SASL_HANDSHAKE: i16 = 17;
 const API_VERSIONS: i16 = 18;
 const INIT_PRODUCER_ID: i16 = 22;
 const SASL_AUTHENTICATE: i16 = 36;
+
+/// Azure Event Hubs closes the connection at a larger request.
+pub(crate) const MAX_REQUEST_BYTES: usize = 1_046_528;
 
 /// Numbers for [`Answer::Unknown`] that this peer sends as the error code.
 pub(crate) const INVALID_TIMESTAMP: u16 = 32;
@@ -50,7 +54,11 @@ impl Peer for Scripted {
 
 async fn serve(mut stream: Stream, script: Script, address: SocketAddr) -> Option<()> {
     loop {
-        let mut request = vec![0; stream.read_u32().await.ok()? as usize];
+        let length = stream.read_u32().await.ok()? as usize;
+        if length > MAX_REQUEST_BYTES {
+            return None;
+        }
+        let mut request = vec![0; length];
         stream.read_exact(&mut request).await.ok()?;
         let mut request = Bytes::from(request);
         let api = request.get_i16();
@@ -90,7 +98,7 @@ async fn serve(mut stream: Stream, script: Script, address: SocketAddr) -> Optio
             }
             METADATA => metadata(&mut out, address),
             INIT_PRODUCER_ID => out.put_bytes(0, 16),
-            PRODUCE => produce(request, &mut out, &script)?,
+            PRODUCE => produce(request, &mut out, &script).await?,
             _ => panic!("unexpected request {api}"),
         }
         let length = u32::try_from(out.len()).unwrap().to_be_bytes();
@@ -119,7 +127,7 @@ fn metadata(out: &mut Vec<u8>, address: SocketAddr) {
 }
 
 /// Gives a batch the answer of its first record that is not accepted.
-fn produce(mut request: Bytes, out: &mut Vec<u8>, script: &Script) -> Option<()> {
+async fn produce(mut request: Bytes, out: &mut Vec<u8>, script: &Script) -> Option<()> {
     let _transaction = string(&mut request);
     assert_eq!(request.get_i16(), -1, "acks");
     request.advance(8);
@@ -150,6 +158,7 @@ fn produce(mut request: Bytes, out: &mut Vec<u8>, script: &Script) -> Option<()>
         }
         Some(Answer::Unknown(_)) => -1,
         Some(Answer::HangUp) => return None,
+        Some(Answer::Ignore) => return pending().await,
     };
     out.put_i32(1);
     put_string(out, str::from_utf8(&topic).unwrap());

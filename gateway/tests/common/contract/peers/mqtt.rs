@@ -25,6 +25,10 @@ impl Peer for Scripted {
         format!("{}://{address}", if is_tls { "mqtts" } else { "mqtt" })
     }
 
+    fn answer_timeout_key(&self) -> Option<&'static str> {
+        Some("stall_timeout")
+    }
+
     fn route_keys(&self, _: &str) -> String {
         "to = { broker = 'peer' }".into()
     }
@@ -76,6 +80,7 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                         Answer::Reject => (ReasonCode::PayloadFormatInvalid, None),
                         Answer::Unknown(number) => (ReasonCode::UnspecifiedError, words(number)),
                         Answer::HangUp => return None,
+                        Answer::Ignore => continue,
                         Answer::Missing => unreachable!("every topic exists"),
                     };
                 Packet::PubAck(ack)

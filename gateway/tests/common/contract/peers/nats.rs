@@ -23,6 +23,10 @@ impl Peer for Scripted {
         format!("{}://{address}", if is_tls { "tls" } else { "nats" })
     }
 
+    fn answer_timeout_key(&self) -> Option<&'static str> {
+        Some("nats.answer_timeout")
+    }
+
     fn route_keys(&self, _: &str) -> String {
         "to = { broker = 'peer', expect_stream = 'S' }".into()
     }
@@ -81,6 +85,7 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                         Answer::Reject => error(400, 10054, "message size exceeds maximum allowed"),
                         Answer::Unknown(number) => error(400, 19999, &format!("error {number}")),
                         Answer::HangUp => return None,
+                        Answer::Ignore => continue,
                     }
                 };
                 let target = format!("{} {inbox_id}", publish.reply?);

@@ -1,5 +1,6 @@
 //! A PostgreSQL server with one table of one text column.
 
+use std::future::pending;
 use std::net::SocketAddr;
 
 use bytes::{Buf as _, Bytes};
@@ -55,7 +56,7 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
                 statement = body;
                 continue;
             }
-            b'B' if statement.starts_with(b"\0INSERT") => insert(body, &script)?,
+            b'B' if statement.starts_with(b"\0INSERT") => insert(body, &script).await?,
             b'B' if statement.starts_with(b"\0SHOW") => text_row("off"),
             b'B' => text_row(TABLE),
             b'Q' | b'S' => READY.to_vec(),
@@ -66,7 +67,7 @@ async fn serve(mut stream: Stream, script: Script) -> Option<()> {
 }
 
 /// Answers the `Bind` message of an `INSERT`. The first row that fails decides.
-fn insert(mut bind: Bytes, script: &Script) -> Option<Vec<u8>> {
+async fn insert(mut bind: Bytes, script: &Script) -> Option<Vec<u8>> {
     // The names, formats and length before the only parameter, and then the start of that array.
     bind.advance(12 + 12);
     let rows = bind.get_u32();
@@ -81,6 +82,7 @@ fn insert(mut bind: Bytes, script: &Script) -> Option<Vec<u8>> {
             Answer::Reject => ("22P02", 0),
             Answer::Unknown(number) => ("P0001", number),
             Answer::HangUp => return None,
+            Answer::Ignore => return pending().await,
         };
         failure.get_or_insert_with(|| error("ERROR", code, number));
     }

@@ -81,12 +81,18 @@ async fn answer(transfer: IncomingTransfer, binding: &Binding, script: &Script) 
     let mut reporter = transfer.reporter()?;
     let gateway = transfer.meta().peer.as_ref().and_then(PeerIdentity::key)?;
     let payload = transfer.collect(64).await.ok()?;
+    let closed = script.connection();
     let (level, value) = match script.on_message(&payload) {
         Answer::Accept => (Acknowledgement::Accepted.into(), payload.len() as u64),
         Answer::Throttle => (REFUSED_LEVEL, codes::LIMIT_EXCEEDED),
         Answer::Missing => (REFUSED_LEVEL, codes::UNKNOWN_ENDPOINT),
         Answer::Reject => (REFUSED_LEVEL, codes::REJECTED),
         Answer::Unknown(number) => (REFUSED_LEVEL, number.into()),
+        Answer::Ignore => {
+            closed.cancelled().await;
+            binding.disconnect(gateway);
+            return None;
+        }
         Answer::HangUp => {
             binding.disconnect(gateway);
             return None;
