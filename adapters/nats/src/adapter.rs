@@ -15,7 +15,7 @@ use weida_engine::adapter::{
 use weida_engine::config::{BrokerConfig, Diagnostics, format_size};
 use weida_engine::engine::Unroutable;
 use weida_engine::{Level, LossDescription, report};
-use weida_net::{BrokerClient, RouteConnections, ServerPool};
+use weida_net::{BrokerClient, RouteConnections, ServerPool, StartOrder};
 
 use crate::NATS;
 use crate::client::{Broker, RouteConnector, RouteHandler};
@@ -299,8 +299,10 @@ impl BrokerClient<NatsAdapter> for NatsClient {
         let target = format!("broker {:?}{object}", broker.name);
         let metrics = self.metrics.clone();
         let drain = spec.settings.drain_timeout;
+        let order = cx.shared::<StartOrder>();
+        let sink_start = (!spec.sinks.is_empty()).then(|| order.sink(&broker.urls));
         Ok(Task::new(move |stop| async move {
-            let connector = RouteConnector::new(broker, target, metrics, drain, stop);
+            let connector = RouteConnector::new(broker, target, metrics, drain, sink_start, stop);
             handler.run(connector).await;
             Ok(())
         }))

@@ -6,6 +6,7 @@
 //! | Open a TCP, TLS or WebSocket stream | [`dial_broker`], [`dial`], [`connect_tcp`], [`start_tls`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
 //! | Keep the connections of unchanged routes in a reload | [`RouteConnections`], [`BrokerClient`] |
+//! | Subscribe at a broker before publishing there | [`StartOrder`] |
 //! | Recognize a wrong port or scheme | [`ExpectedServer`], [`Disconnect::diagnose`] |
 //! | Tell a slow line from a dead one | [`Progress`], [`SlowStart`], [`Uploads`] |
 //! | Reset a connection that is given up | [`Socket`], [`Progress::give_up`] |
@@ -37,6 +38,7 @@ mod route_connections;
 mod server;
 mod slow_start;
 mod socket;
+mod start_order;
 mod stream;
 mod tcp;
 pub mod tls;
@@ -59,6 +61,7 @@ pub use route_connections::{BrokerClient, RemovedRoutes, RouteConnections, Route
 pub use server::{CertificateRejected, PreparedTls, ServerStream, ServerTls, TlsClient};
 pub use slow_start::{SlowStart, Upload, Uploads, longest_transfer};
 pub use socket::Socket;
+pub use start_order::{SinkStart, SourceStart, StartOrder};
 pub use stream::Stream;
 #[cfg(feature = "test-util")]
 pub use tcp::set_host;

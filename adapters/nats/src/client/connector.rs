@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_net::{
-    BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection,
+    BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, SinkStart,
     keep_connected, when_woken,
 };
 
@@ -24,6 +24,8 @@ pub(crate) struct RouteConnector {
     /// Names the broker and the subject, stream or bucket, for the route's status.
     target: String,
     context: ConnectionContext,
+    /// `None` unless the route publishes.
+    sink_start: Option<SinkStart>,
 }
 
 impl RouteConnector {
@@ -32,6 +34,7 @@ impl RouteConnector {
         target: String,
         metrics: BrokerMetrics,
         drain: Duration,
+        sink_start: Option<SinkStart>,
         stop: CancellationToken,
     ) -> Self {
         let context = ConnectionContext {
@@ -44,6 +47,7 @@ impl RouteConnector {
             broker,
             target,
             context,
+            sink_start,
         }
     }
 }
@@ -86,6 +90,10 @@ impl<R: ConnectionHandler> Connector for HandlerConnector<R> {
     async fn serve(&mut self, connection: R::Connection, open: OpenConnection<'_>) -> Disconnect {
         let opened = Instant::now();
         self.route.context.is_only_server = !self.route.broker.pool.has_alternative(open.url);
+        if let Some(start) = &self.route.sink_start {
+            let stop = &self.route.context.stop;
+            stop.run_until_cancelled(start.wait_for_sources()).await;
+        }
         let disconnect = tokio::select! {
             biased;
             () = when_woken(open.status.reconnect_requested()) => Disconnect::REQUESTED,

@@ -22,6 +22,7 @@ mod watch;
 use weida_engine::RouteTableError;
 use weida_engine::adapter::source_state::{LastSeenRow, SourceState, StateRecorder, row_key};
 use weida_engine::adapter::{ComponentContext, Retirement, RouteEndSpec};
+use weida_net::StartOrder;
 
 use self::consume::StreamSource;
 use self::convert::Converter;
@@ -67,12 +68,15 @@ pub(crate) fn source(
         let later_replies = cx
             .shared::<LaterRepliesByRoute>()
             .get(&broker.name, &route.id);
+        let subscription = format!("{} {:?}", route.id, config.distinct_subjects());
+        let start = cx.shared::<StartOrder>().source(&broker.pool, subscription);
         Box::new(SubjectSource::new(
             endpoint,
             converter,
             source,
             later_replies,
             retiring,
+            start,
         ))
     })
 }

@@ -22,6 +22,7 @@ use crate::with_both;
 
 with_both! {
     messages_of_a_subject_arrive_in_order;
+    first_message_after_a_start_reaches_every_source;
     slow_route_loses_messages_and_counts_them;
     gateways_of_one_group_share_the_messages;
     denied_subject_fails_only_its_route;
@@ -179,6 +180,25 @@ async fn denied_subject_fails_only_its_route(version: Version) {
         fixture.route_table.state_of("open"),
         Some(ConnectionState::Connected)
     );
+    fixture.stop().await;
+}
+
+async fn first_message_after_a_start_reaches_every_source(version: Version) {
+    let server = Server::start(version).await;
+    let route_table = MemoryRouteTable::new();
+    let mut probes = Vec::new();
+    let mut sources = Vec::new();
+    for name in (0..20).map(|number| format!("in-{number}")) {
+        probes.push(route_table.add_ingress(&name, Outcome::Receipt));
+        sources.push(subject_source(&name, core("t")));
+    }
+    let out = route_table.add_egress("out", 8);
+    let sinks = vec![subject_sink("out")];
+    let fixture = Fixture::start(&broker_config(&server), route_table, sources, sinks);
+    assert_eq!(push(&out, envelope("t", "first")).await, Outcome::Receipt);
+    for probe in &probes {
+        assert_eq!(next(probe).await.payload, "first");
+    }
     fixture.stop().await;
 }
 

@@ -126,4 +126,36 @@ pub(crate) async fn run(rabbit: &Rabbit, client: &Client) {
     };
     eventually_some(is_bound, TIMEOUT).await.unwrap();
     assert_eq!(exchange_traffic(client).await, by_shovels);
+    routes_in_a_row_lose_nothing_when_they_start(rabbit, client).await;
+}
+
+/// The first route of each pair has a backlog, and publishes to the exchange that the second reads.
+async fn routes_in_a_row_lose_nothing_when_they_start(rabbit: &Rabbit, client: &Client) {
+    const COUNT: usize = 200;
+    // Two tables name the same server, and a quorum queue takes a while to declare.
+    let pair = |name: &str| {
+        format!(
+            "[[route]]\nname = '{name}-first'\nfrom = {{ broker = 'one', queue = '{name}.in' }}\n\
+             to = {{ broker = 'one', exchange = 'amq.topic', topic = '{name}', mandatory = false }}\n\
+             [[route]]\nname = '{name}-second'\nto = {{ broker = 'two', queue = '{name}.out' }}\n\
+             from = {{ broker = 'two', exchange = 'amq.topic', topic = '{name}', \
+             declare.type = 'quorum' }}\n"
+        )
+    };
+    for name in ["started", "reloaded"] {
+        client.queue(&format!("{name}.in")).await;
+        client.queue(&format!("{name}.out")).await;
+        client.put_numbers(&format!("{name}.in"), COUNT).await;
+    }
+    let config = format!(
+        "broker = [{{ name = 'one', url = '{url}' }}, {{ name = 'two', url = '{url}' }}]\n\
+         admin.bind = '127.0.0.1:{}'\n{}# more\n",
+        free_port(),
+        pair("started"),
+        url = rabbit.url(),
+    );
+    let gateway = Gateway::run(&config).await;
+    client.take_many("started.out", COUNT).await;
+    gateway.reload_with("# more", &pair("reloaded")).await;
+    client.take_many("reloaded.out", COUNT).await;
 }

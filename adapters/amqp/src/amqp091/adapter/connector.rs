@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weida_engine::config::Count;
 use weida_engine::{ComponentContext, RouteTableError, TaskScope};
+use weida_net::{ServerPool, StartOrder};
 
 use crate::amqp091::client::Pace;
 use crate::amqp091::client::managed::{CLOSE_TIMEOUT, ConnectionSnapshot, ManagedConnection};
@@ -58,7 +59,7 @@ impl ConnectorConfig {
 /// Sources share connections only if there are many. On a slow line, a large message holds up all
 /// deliveries behind it, and can end the connection.
 pub struct Connector {
-    connections: Vec<ManagedConnection>,
+    connections: Vec<(ManagedConnection, ServerPool)>,
     sources: Vec<(QueueConsumer, PositionStore, HistoryRow, ManagedConnection)>,
     sinks: Vec<ExchangePublisher>,
     metrics: Arc<BrokerMetrics>,
@@ -101,17 +102,23 @@ impl Connector {
         };
         let publishing = new_connection("writes");
         let consuming = config.sources.len().min(MAX_CONSUMING_CONNECTIONS);
-        let mut connections: Vec<_> = (0..consuming).map(|_| new_connection("reads")).collect();
+        let mut connections: Vec<_> = (0..consuming)
+            .map(|_| (new_connection("reads"), broker.pool()))
+            .collect();
         let mut sources = Vec::new();
         let mut sinks = Vec::new();
         let origin = broker.session_ref();
-        for (source, consuming) in config.sources.into_iter().zip(connections.iter().cycle()) {
+        let order = cx.shared::<StartOrder>();
+        let assigned = config.sources.into_iter().zip(connections.iter().cycle());
+        for (source, (consuming, pool)) in assigned {
+            let start = (source.topology.has_bindings())
+                .then(|| order.source(pool, format!("{} {:?}", source.route.id, source.topology)));
             let replies = Arc::new(ReplyPublisher::new(publishing.subscribe()));
             let state = consuming.subscribe();
             let origin = Arc::clone(&origin);
             let positions = PositionStore::new(cx, &broker, &source.route, &source.queue);
             let history = HistoryRow::new(cx, &source.route.id, &broker, &source.queue);
-            let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin)?;
+            let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin, start)?;
             let slow = ManagedConnection {
                 pace: Pace::Slow,
                 ..new_connection("reads large messages")
@@ -132,7 +139,7 @@ impl Connector {
         }
         // A broker without routes still gets a connection, so that its status is known.
         if publishers > 0 || connections.is_empty() {
-            connections.push(publishing);
+            connections.push((publishing, broker.pool()));
         }
         Ok(Self {
             connections,
@@ -173,9 +180,9 @@ impl Connector {
             .iter()
             .map(|_| metrics.status.connection())
             .collect();
-        for (connection, status) in connections.into_iter().zip(statuses) {
+        for ((connection, pool), status) in connections.into_iter().zip(statuses) {
             let stop = connection_tasks.token().clone();
-            connection_tasks.spawn(async move { connection.run(status, &stop).await });
+            connection_tasks.spawn(async move { connection.run(&pool, status, &stop).await });
         }
         let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
         for (source, positions, history, slow) in sources {
@@ -233,7 +240,7 @@ mod tests {
             };
             let connector = Connector::new(config, &route_table.context()).unwrap();
             let connections = connector.connections.iter();
-            let counts = connections.map(|connection| connection.state.receiver_count());
+            let counts = connections.map(|(connection, _)| connection.state.receiver_count());
             assert_eq!(counts.collect::<Vec<_>>(), receivers);
         }
     }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, error_span, info, warn};
 use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
 use weida_engine::{ConnectionState, Reason, remedy};
-use weida_net::{BrokerUrl, Disconnect, ExpectedServer, keep_connected};
+use weida_net::{BrokerUrl, Disconnect, ExpectedServer, ServerPool, keep_connected};
 
 use super::{Connection, ConnectionEvent, Pace, open};
 use crate::amqp091::config::Broker;
@@ -97,14 +97,20 @@ impl ManagedConnection {
             let _stop = stop.clone().drop_guard();
             work.await
         };
-        tokio::join!(self.run(self.metrics.status.connection(), &stop), work).1
+        let pool = self.broker.pool();
+        let status = self.metrics.status.connection();
+        tokio::join!(self.run(&pool, status, &stop), work).1
     }
 
     /// Keeps the broker connected until `stop`.
-    pub(crate) async fn run(mut self: &Self, status: ConnectionStatus, stop: &CancellationToken) {
+    pub(crate) async fn run(
+        mut self: &Self,
+        pool: &ServerPool,
+        status: ConnectionStatus,
+        stop: &CancellationToken,
+    ) {
         let span = error_span!("broker", broker = %self.broker.name, purpose = self.purpose);
-        let pool = self.broker.pool();
-        keep_connected(&mut self, &pool, status, stop)
+        keep_connected(&mut self, pool, status, stop)
             .instrument(span)
             .await;
         self.set_closed(ConnectionState::Reconnecting(

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::adapter::DeniedTopics;
 use weida_engine::{ComponentContext, ConnectionState, MessageId, RouteTableError, SinkHandle};
+use weida_net::{SinkStart, StartOrder};
 
 use self::pacing::Pacing;
 use self::session::{PublishSession, SessionEnd};
@@ -61,6 +62,7 @@ pub(crate) struct ExchangePublisher {
     /// Whether the broker closed the last channel because of a publish. If so, the route's error
     /// stays in the status when a new channel opens.
     was_rejected: bool,
+    start: SinkStart,
 }
 
 impl ExchangePublisher {
@@ -85,6 +87,7 @@ impl ExchangePublisher {
             returned_once: HashSet::new(),
             pacing: Pacing::new(DeniedTopics::new(cx.routes.stats(&config.route.id))),
             was_rejected: false,
+            start: cx.shared::<StartOrder>().sink(&broker.urls),
             config,
         })
     }
@@ -201,6 +204,8 @@ impl ExchangePublisher {
             .topology
             .prepare_exchange(&channel, &config.exchange)
             .await?;
+        // This follows the declarations, because a source may need the exchange for its binding.
+        self.start.wait_for_sources().await;
         channel.enable_confirms().await?;
         let replies = if config.route.is_request {
             ReplyConsumer::open(&channel, config.reply).await?

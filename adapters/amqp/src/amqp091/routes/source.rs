@@ -28,6 +28,7 @@ use weida_engine::{
     AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
     SessionRef, SourceHandle, SourceKind, SourceMode, Topic, Untrusted,
 };
+use weida_net::SourceStart;
 
 pub(crate) use self::history::HistoryRow;
 use self::history::QueueHistory;
@@ -82,6 +83,8 @@ pub(crate) struct QueueConsumer {
     holds_unread: Arc<AtomicBool>,
     /// Whether the broker was asked for the type of `from.exchange`.
     has_checked_exchange: bool,
+    /// Holds back the sinks at this broker until the queue is bound. `None` without bindings.
+    start: Option<Arc<SourceStart>>,
 }
 
 impl QueueConsumer {
@@ -93,6 +96,7 @@ impl QueueConsumer {
         snapshot: watch::Receiver<ConnectionSnapshot>,
         reply_publisher: Arc<ReplyPublisher>,
         origin: Arc<SessionRef>,
+        start: Option<Arc<SourceStart>>,
     ) -> Result<Self, RouteTableError> {
         let handle = cx.source(&config.route.id)?;
         let mut fitting = handle.settings().window_messages();
@@ -122,6 +126,7 @@ impl QueueConsumer {
             lacks_replica: false,
             holds_unread: Arc::default(),
             has_checked_exchange: false,
+            start,
             config,
         })
     }
@@ -430,6 +435,9 @@ impl QueueConsumer {
             .topology
             .prepare_queue(&channel, &config.queue)
             .await?;
+        if let Some(start) = &self.start {
+            start.release();
+        }
         self.found_in_generation = generation;
         self.missing_since = None;
         self.had_own_queue = Some(config.owns_queue);

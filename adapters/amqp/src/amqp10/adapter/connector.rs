@@ -76,7 +76,7 @@ impl Connector {
         }
         for sink in config.sinks {
             let own_id = format!("{container_id}.to.{}", sink.route.id);
-            let sender = NodeWriter::new(sink, container_id, cx, &metrics)?;
+            let sender = NodeWriter::new(sink, container_id, &broker.urls, cx, &metrics)?;
             endpoints.push((RouteEndpoint::Sink(Box::new(sender)), own_id, None));
         }
         if endpoints.is_empty() {

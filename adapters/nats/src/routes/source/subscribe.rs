@@ -18,7 +18,7 @@ use weida_engine::{
     Ack, AckTag, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle, SourceMode,
     Untrusted,
 };
-use weida_net::{Disconnect, DisconnectKind};
+use weida_net::{Disconnect, DisconnectKind, SourceStart};
 
 use super::convert::Converter;
 use super::later_replies::LaterReplies;
@@ -72,6 +72,8 @@ pub(crate) struct SubjectSource {
     previous: Option<(Connection, Arc<BrokerMetrics>)>,
     /// Cancelled when the gateway retires.
     retiring: CancellationToken,
+    /// Holds back the sinks at this broker until the subscriptions exist.
+    start: Arc<SourceStart>,
 }
 
 impl SubjectSource {
@@ -81,6 +83,7 @@ impl SubjectSource {
         source: SourceHandle,
         later_replies: Arc<LaterReplies>,
         retiring: CancellationToken,
+        start: Arc<SourceStart>,
     ) -> Self {
         Self {
             subjects: endpoint.config.distinct_subjects(),
@@ -103,6 +106,7 @@ impl SubjectSource {
             later_replies,
             previous: None,
             retiring,
+            start,
         }
     }
 
@@ -114,8 +118,14 @@ impl SubjectSource {
     ) -> Result<(), Disconnect> {
         let mut is_subscribed = !self.retiring.is_cancelled();
         if is_subscribed {
-            self.subscribe(connection, context).await?;
+            let subscribed = self.subscribe(connection, context).await;
+            // The server will deny the subscription again, so the sinks need not wait for it.
+            if subscribed.as_ref().is_err_and(|error| error.needs_operator) {
+                self.start.release();
+            }
+            subscribed?;
         }
+        self.start.release();
         let mut retiring = pin!(self.retiring.clone().cancelled_owned());
         self.set_state(ConnectionState::Connected);
         let mut stopped = pin!(context.stop.cancelled());

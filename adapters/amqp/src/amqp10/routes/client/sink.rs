@@ -19,6 +19,7 @@ use weida_engine::{
     AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
     HeaderNames, Outcome, Reason, Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
 };
+use weida_net::{BrokerUrl, SinkStart, StartOrder};
 
 use super::outcomes::{EndCause, denied_topic, not_accepted};
 use super::reserved::check_destination;
@@ -59,6 +60,8 @@ pub(crate) struct NodeWriter {
     denied: DeniedTopics,
     /// The number of outcomes that remain until pipelining resumes.
     serial_remaining: usize,
+    /// An AMQP 0-9-1 source may bind its queue at the same broker.
+    start: SinkStart,
 }
 
 /// The writer's state on one connection.
@@ -91,6 +94,7 @@ impl NodeWriter {
     pub(crate) fn new(
         mut config: NodeSink,
         container_id: &str,
+        urls: &[BrokerUrl],
         cx: &ComponentContext,
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<Self, RouteTableError> {
@@ -103,6 +107,7 @@ impl NodeWriter {
             allowed_headers: config.to.allow_headers.iter().map(String::as_str).collect(),
             denied: DeniedTopics::new(cx.routes.stats(id)),
             serial_remaining: 0,
+            start: cx.shared::<StartOrder>().sink(urls),
             config,
         })
     }
@@ -140,6 +145,7 @@ impl NodeWriter {
         &mut self,
         connection: &mut BrokerConnection,
     ) -> Result<SendingLink<'_>, ClientError> {
+        self.start.wait_for_sources().await;
         let route = &self.config.route;
         let address = &*self.config.address;
         let replies = match self.config.to.reply.unwrap_or(ReplyVia::Dynamic) {
