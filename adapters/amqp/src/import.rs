@@ -1,6 +1,7 @@
 //! Converts the dynamic shovels in a RabbitMQ definitions export, for `weida-gateway import
 //! shovel`.
 
+mod streams;
 mod uri;
 
 use std::collections::HashMap;
@@ -9,6 +10,9 @@ use std::path::Path;
 use serde_json::{Map, Value};
 use weida_engine::adapter::import::{Conversion, ImportError, Importer, Origin, Table, read_text};
 use weida_engine::adapter::setup::toml_string;
+use weida_engine::config::files::text_file;
+
+use self::streams::Streams;
 
 /// The converter for the output of `rabbitmqctl export_definitions`.
 pub const IMPORTER: Importer = Importer {
@@ -42,7 +46,7 @@ struct Shovel {
 }
 
 fn convert(path: &Path) -> Result<Conversion, ImportError> {
-    let text = read_text(path)?;
+    let text = read_text(path, text_file::decode)?;
     let origin = |line: usize| Origin {
         file: path.into(),
         line: line.max(1),
@@ -60,6 +64,7 @@ fn convert(path: &Path) -> Result<Conversion, ImportError> {
     }
     let mut out = Conversion::default();
     let mut brokers = HashMap::new();
+    let streams = Streams::new(&root);
     // serde_json keeps no positions, so each entry is found by its `component` key.
     let starts = text
         .match_indices("\"component\"")
@@ -79,7 +84,7 @@ fn convert(path: &Path) -> Result<Conversion, ImportError> {
         };
         if component != "shovel" {
             shovel.notes.push("not converted".to_owned());
-        } else if let Err(error) = shovel.convert(name, &mut brokers, &mut out) {
+        } else if let Err(error) = shovel.convert(name, &streams, &mut brokers, &mut out) {
             shovel.notes = vec![format!("left out: {error}")];
         }
         let note = |message| origin(line).note(format!("{component} {name:?}: {message}"));
@@ -101,6 +106,7 @@ impl Shovel {
     fn convert(
         &mut self,
         name: &str,
+        streams: &Streams<'_>,
         brokers: &mut HashMap<String, String>,
         out: &mut Conversion,
     ) -> Result<(), ShovelError> {
@@ -108,7 +114,11 @@ impl Shovel {
         let to_protocol = self.protocol("dest")?;
         let from_broker = self.broker("src-uri", from_protocol)?;
         let to_broker = self.broker("dest-uri", to_protocol)?;
-        let source = self.source(from_protocol)?;
+        let stream = streams.source_of(&self.keys, &from_broker.vhost);
+        let mut source = self.source(from_protocol)?;
+        if let Some(stream) = stream {
+            stream.convert(&mut source, &mut self.notes);
+        }
         let sink = self.sink(to_protocol, from_protocol)?;
         let mut route = Table::default();
         route.text("name", out.unique_name(name));
@@ -193,6 +203,11 @@ impl Shovel {
             // The shovel's own queue ends with its connection.
             self.notes.push(
                 "the route's queue is durable, so it collects messages while the gateway is down"
+                    .to_owned(),
+            );
+            self.notes.push(
+                "start the gateway before you delete this shovel, because nothing keeps the \
+                 exchange's messages in between"
                     .to_owned(),
             );
         } else {

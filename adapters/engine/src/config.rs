@@ -68,7 +68,8 @@ pub use secret::Secret;
 pub use section::{Context, Section};
 pub use tables::*;
 pub use units::{
-    DAY, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_size, parse_size,
+    DAY, DurationError, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_size,
+    parse_duration, parse_size,
 };
 pub use values::{
     Alpn, Count, Empty, FilePath, OneOrMany, Parsed, PerSecond, Ratio, Size, Time, list_help,

@@ -198,10 +198,11 @@ pub(crate) fn parse_pem<T: PemObject>(
     path: &Path,
     expected: &'static str,
 ) -> Result<Vec<T>, TlsError> {
-    match T::pem_slice_iter(bytes).collect::<Result<Vec<T>, _>>() {
+    let text = files::text_file::decode_pem(bytes);
+    match T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<T>, _>>() {
         Ok(sections) if !sections.is_empty() => Ok(sections),
         // PKCS #8 has the word in its label, and OpenSSL's older format in a header.
-        _ if expected == "private key" && String::from_utf8_lossy(bytes).contains("ENCRYPTED") => {
+        _ if expected == "private key" && text.contains("ENCRYPTED") => {
             Err(TlsError::EncryptedKey(path.into()))
         }
         _ => Err(TlsError::Pem {

@@ -9,8 +9,8 @@ use weida::{ClientTls, Fingerprint, Identity, Runtime, RuntimeConfig, Trust, Tru
 use weida_engine::ComponentContext;
 use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
 use weida_engine::adapter::{ComponentError, DrainPhases, GatewaySettings, Peers, Retirement};
-use weida_engine::config::files::read_small;
-use weida_engine::config::{IdentitySettings, LinkSettings, MIB, TrustEntry};
+use weida_engine::config::files::read_pem;
+use weida_engine::config::{IdentitySettings, LinkSettings, TrustEntry};
 
 /// The capability value that a gateway announces in its HELLO frame, so that gateways recognize
 /// each other.
@@ -122,8 +122,8 @@ pub(crate) fn trust(settings: &IdentitySettings) -> Trust {
     let entries = settings.trust.iter();
     entries.fold(Trust::by_address(), |trust, entry| match entry {
         TrustEntry::Pin(key) => trust.and_pin(*key),
-        TrustEntry::Anchors(file) => match read_small(file, MIB) {
-            Ok(pem) => trust.and_anchor(pem),
+        TrustEntry::Anchors(file) => match read_pem(file) {
+            Ok(pem) => trust.and_anchor(pem.to_vec()),
             // The runtime reports the error when it reads the file.
             Err(_) => trust.and_anchor_file(file),
         },

@@ -7,6 +7,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer, alg_id};
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use weida_engine::config::files::text_file;
 use x509_cert::der::{Any, Decode as _};
 use x509_cert::spki::SubjectPublicKeyInfoRef;
 
@@ -35,6 +36,8 @@ pub(super) struct Key {
 pub(crate) enum KeyError {
     #[error("not a JSON Web Key Set")]
     Json,
+    #[error(transparent)]
+    Text(#[from] text_file::NotUtf8),
     #[error("no public key for RSA, P-256, P-384 or Ed25519 signatures")]
     Empty,
     #[error("more than {MAX_KEYS} keys")]
@@ -50,9 +53,11 @@ impl KeySet {
 
     /// Parses PEM public keys and certificates, or a JSON Web Key Set.
     pub(crate) fn parse_file(bytes: &[u8]) -> Result<Self, KeyError> {
-        if bytes.trim_ascii_start().starts_with(b"{") {
-            return Self::new(json_keys(bytes)?);
+        let pem = text_file::decode_pem(bytes);
+        if pem.trim_start().starts_with('{') {
+            return Self::new(json_keys(text_file::decode(bytes)?.as_bytes())?);
         }
+        let bytes = pem.as_bytes();
         let certificates = CertificateDer::pem_slice_iter(bytes).map_while(Result::ok);
         let certified = certificates.filter_map(|der| {
             let certificate = webpki::EndEntityCert::try_from(&der).ok()?;

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use weida_engine::config::GIB;
-use weida_engine::config::files::{LockedFile, committed, read_small};
+use weida_engine::config::files::{LockedFile, committed, read_small, text_file};
 use zeroize::Zeroizing;
 
 use self::argon2_pool::Argon2Pool;
@@ -113,10 +113,12 @@ impl PasswordFile {
             line: before.iter().filter(|byte| **byte == b'\n').count() + 1,
             reason,
         };
-        let mut text = String::from_utf8(bytes.into()).map_err(|error| {
-            let valid = error.utf8_error().valid_up_to();
-            invalid(&error.as_bytes()[..valid], "invalid UTF-8")
-        })?;
+        let mut text = text_file::decode_commented(&bytes.into())
+            .map_err(|error| PasswdError::Line {
+                line: error.line,
+                reason: "invalid UTF-8",
+            })?
+            .into_owned();
         text.shrink_to_fit();
         let mut names = Vec::new();
         let mut end = 0;

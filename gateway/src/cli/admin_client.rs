@@ -375,8 +375,7 @@ fn read_token(file: &Path) -> Result<Zeroizing<String>, Exit> {
     let fail = |reason: &dyn Display| {
         terminal::fail_with(format!("--token-file {}: {reason}", file.display()))
     };
-    let text = std::fs::read_to_string(file).map_err(|error| fail(&error))?;
-    let token = Zeroizing::new(text.trim_end_matches(['\r', '\n']).to_owned());
+    let token = weida_engine::config::files::read_secret(file).map_err(|error| fail(&error))?;
     let is_token = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
     if is_token {
         Ok(token)

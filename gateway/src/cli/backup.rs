@@ -80,7 +80,8 @@ impl Backup {
     /// Takes a folder, or unpacks stdin into a temporary one.
     pub(super) fn receive(config: &Config, argument: &Path) -> Result<Self, Exit> {
         if !is_stream(argument) {
-            let fingerprint = std::fs::read_to_string(argument.join(FINGERPRINT_FILE));
+            let fingerprint =
+                weida_engine::config::files::read_text(&argument.join(FINGERPRINT_FILE));
             return Ok(Self {
                 folder: argument.to_owned(),
                 fingerprint: fingerprint.unwrap_or_default(),

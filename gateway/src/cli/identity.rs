@@ -54,7 +54,7 @@ struct Rotate {
     key: KeyFileArgs,
     /// How long the current key stays active.
     #[arg(long, value_name = "TIME", default_value = "7d")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = weida_engine::config::parse_duration)]
     overlap: Duration,
 }
 

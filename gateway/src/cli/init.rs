@@ -257,7 +257,7 @@ impl GeneratedConfig {
         let Some(file) = &arguments.password_file else {
             return Ok(());
         };
-        let password = std::fs::read_to_string(file).map(Zeroizing::new);
+        let password = weida_engine::config::files::read_secret(file);
         let password = password.map_err(|error| {
             terminal::fail_with(format!("--password-file {}: {error}", file.display()))
         })?;

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use weida_engine::config::files::LockedFile;
+use weida_engine::config::files::{LockedFile, text_file};
 use weida_login::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
 use zeroize::Zeroizing;
 
@@ -113,11 +113,15 @@ fn generate(path: &Path, users: &[String]) -> Result<Exit, Exit> {
 
 /// Reads one user name per line from stdin, unless that is a terminal.
 fn read_names() -> Result<Vec<String>, Exit> {
-    let mut text = String::new();
+    let fail = |error: &dyn std::fmt::Display| {
+        terminal::fail_with(format!("failed to read the names: {error}"))
+    };
+    let mut bytes = Vec::new();
     if !std::io::stdin().is_terminal() {
-        let read = std::io::stdin().read_to_string(&mut text);
-        read.map_err(|error| terminal::fail_with(format!("failed to read the names: {error}")))?;
+        let read = std::io::stdin().read_to_end(&mut bytes);
+        read.map_err(|error| fail(&error))?;
     }
+    let text = text_file::decode(&bytes).map_err(|error| fail(&error))?;
     let names = text.lines().map(str::trim).filter(|name| !name.is_empty());
     let names = Vec::from_iter(names.map(str::to_owned));
     if names.is_empty() {
@@ -187,20 +191,15 @@ fn read_password(new: bool) -> Result<Zeroizing<String>, Exit> {
         }
         return Ok(first);
     }
-    let mut line = Zeroizing::new(String::new());
-    // Two extra bytes for a CRLF line ending. A longer password is still over the limit when it is
-    // cut off here, so it is rejected later.
-    let bound = MAX_PASSWORD_BYTES as u64 + 2;
+    let mut line = Zeroizing::new(Vec::new());
+    // Five extra bytes for a byte order mark and CRLF. A longer password is still over the limit
+    // when it is cut off here, so it is rejected later.
+    let bound = MAX_PASSWORD_BYTES as u64 + 5;
     std::io::stdin()
         .lock()
         .take(bound)
-        .read_line(&mut line)
+        .read_until(b'\n', &mut line)
         .map_err(io)?;
-    if line.ends_with('\n') {
-        line.pop();
-        if line.ends_with('\r') {
-            line.pop();
-        }
-    }
-    Ok(line)
+    let password = text_file::decode_secret(&line).map_err(|error| io(error.into()))?;
+    Ok(Zeroizing::new(password))
 }

@@ -28,7 +28,7 @@ pub(super) struct Arguments {
     content: MessageArgs,
     /// How long to wait for the outcome, at most 15s.
     #[arg(long, value_name = "TIME", default_value = "5s",
-        value_parser = humantime::parse_duration)]
+        value_parser = weida_engine::config::parse_duration)]
     wait: Duration,
     /// Print JSON.
     #[arg(long)]

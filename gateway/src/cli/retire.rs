@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     /// How long to wait. The gateway keeps retiring after that, until it is restarted.
-    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = weida_engine::config::parse_duration)]
     timeout: Duration,
     #[command(flatten)]
     admin: AdminArgs,

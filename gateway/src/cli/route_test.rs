@@ -176,7 +176,7 @@ fn evaluate(config: &Config, name: &str, message: Value, is_exact: bool) -> Resu
 fn run_file(config: &Config, file: &Path) -> Result<Exit, Exit> {
     let invalid =
         |error: &dyn std::fmt::Display| terminal::usage(format!("{}: {error}", file.display()));
-    let text = std::fs::read_to_string(file).map_err(|error| invalid(&error))?;
+    let text = weida_engine::config::files::read_text(file).map_err(|error| invalid(&error))?;
     let tests = toml::from_str::<TestFile>(&text)
         .map_err(|error| invalid(&error))?
         .test;

@@ -112,7 +112,7 @@ pub(super) fn announced_admin(file: &Path) -> Option<SocketAddr> {
     if announced()? != file {
         return None;
     }
-    fs::read_to_string(runtime_file(ADDRESS_FILE))
+    weida_engine::config::files::read_text(&runtime_file(ADDRESS_FILE))
         .ok()?
         .parse()
         .ok()

@@ -232,8 +232,9 @@ impl RoleLabel {
 
     async fn read(&self, name: &str) -> Result<String, LabelError> {
         let path = self.account.join(name);
-        match tokio::fs::read_to_string(&path).await {
-            Ok(text) => Ok(text.trim().to_owned()),
+        let read = tokio::fs::read(&path).await;
+        match read.and_then(|bytes| Ok(weida_core::text_file::decode_secret(&bytes)?)) {
+            Ok(text) => Ok(text),
             Err(error) => Err(LabelError::Account(path, error)),
         }
     }

@@ -90,7 +90,7 @@ fn may_have_state(folder: &Path) -> bool {
 
 /// Returns whether `folder` may have been copied from `original`, as for a move to the service.
 fn may_be_copy(folder: &Path, original: &Path) -> bool {
-    let id = |folder: &Path| std::fs::read_to_string(folder.join(STATE_FILES[0]));
+    let id = |folder: &Path| weida_engine::config::files::read_text(&folder.join(STATE_FILES[0]));
     match id(original) {
         Ok(original) => id(folder).is_ok_and(|own| own.trim() == original.trim()),
         // The original of a gateway that root ran by hand is private, so the service cannot use it.

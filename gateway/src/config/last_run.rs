@@ -59,7 +59,7 @@ impl Config {
         if self.is_in_cluster() {
             return UnchangedTables::default();
         }
-        let last = fs::read_to_string(self.last_run_file()).unwrap_or_default();
+        let last = files::read_text(&self.last_run_file()).unwrap_or_default();
         let digests: HashSet<&str> = last.lines().collect();
         let mut unchanged = Vec::new();
         for table in self.tables() {

@@ -27,8 +27,8 @@ pub const DEFAULT_FILE: &str = "gateway.toml";
 
 /// Prefix of the environment variables that override configuration keys.
 const OVERRIDE_PREFIX: &str = "WEIDA_GATEWAY__";
-/// Maximum size of a configuration file. This is enough for a few thousand routes.
-const MAX_FILE_BYTES: u64 = MIB;
+/// Maximum size of a configuration file. This is enough for an ACL rule for each of 100,000 users.
+const MAX_FILE_BYTES: u64 = 16 * MIB;
 /// After an interrupted edit, a file has room for the new content, and a copy of the old one.
 const MAX_READ_BYTES: u64 = 4 * MAX_FILE_BYTES;
 /// Maximum number of files in `conf.d`.
@@ -69,7 +69,14 @@ impl ConfigInput {
     #[must_use]
     pub fn from_process(file: PathBuf, adapters: Vec<AnyAdapter>) -> Self {
         let environment = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+            .filter_map(|(name, value)| {
+                let name = name.into_string().ok()?;
+                // An override that is not UTF-8 must be reported, and not skipped.
+                if name.starts_with(OVERRIDE_PREFIX) {
+                    return Some((name, value.to_string_lossy().into_owned()));
+                }
+                Some((name, value.into_string().ok()?))
+            })
             .collect();
         Self {
             file,
@@ -414,6 +421,9 @@ fn read_files(input: &ConfigInput, text: Option<String>, out: &mut Diagnostics) 
     let mut files = files.unwrap_or_default();
     let mut contents = ConfigFiles::new();
     match text {
+        Some(text) if text.len() as u64 > MAX_FILE_BYTES => {
+            unreadable(&input.file, too_large(), out);
+        }
         Some(text) => contents.push((input.file.clone().into(), text.into())),
         None => files.insert(0, input.file.clone()),
     }
@@ -445,6 +455,11 @@ fn merge(input: &ConfigInput, files: &ConfigFiles, out: &mut Diagnostics) -> Sec
 /// The reason a file or directory cannot be read, and advice on fixing it.
 type ReadError = (String, &'static str);
 
+fn too_large() -> ReadError {
+    let problem = format!("it is larger than {} MiB", MAX_FILE_BYTES / MIB);
+    (problem, "split it into files in `conf.d`")
+}
+
 fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| {
@@ -473,8 +488,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
     let is_cut = bytes.len() as u64 == MAX_READ_BYTES;
     let bytes = committed(bytes);
     if is_cut || bytes.len() as u64 > MAX_FILE_BYTES {
-        let help = "split it into files in `conf.d`";
-        return Err(("it is larger than 1 MiB".to_owned(), help));
+        return Err(too_large());
     }
     Ok(bytes)
 }
@@ -585,7 +599,7 @@ mod tests {
     #[test]
     fn copy_of_an_interrupted_edit_does_not_count_toward_the_size_limit() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let old = "# a site\n".repeat(100_000);
+        let old = "# a site\n".repeat(1_000_000);
         let begin = "\n# weida-gateway: unfinished edit; a copy of the old content follows\n";
         std::fs::write(&file, format!("{old}{begin}{old}")).unwrap();
         assert_eq!(read_file(file.path()).unwrap().len(), old.len());

@@ -105,7 +105,7 @@ pub fn rotate(path: &Path, due: SystemTime) -> Result<NextKey, IdentityError> {
 /// Fails if its file cannot be read or contains no key.
 pub fn next_key(path: &Path) -> Result<Option<NextKey>, IdentityError> {
     let path = with_suffix(path, "next");
-    let text = match std::fs::read_to_string(&path) {
+    let text = match files::read_text(&path) {
         Ok(text) => Zeroizing::new(text),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(source) => return Err(IdentityError::Io { path, source }),
@@ -332,7 +332,7 @@ pub(super) fn read_gateway_id(data_dir: &Path) -> Result<GatewayId, IdentityErro
         path: path.clone(),
         source,
     };
-    let text = std::fs::read_to_string(&path).map_err(io)?;
+    let text = files::read_text(&path).map_err(io)?;
     let id = u64::from_str_radix(text.trim(), 16).map_err(|_invalid| {
         io(std::io::Error::other(
             "expected 16 hexadecimal digits; restore or delete the file",

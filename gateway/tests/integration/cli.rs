@@ -12,7 +12,7 @@ use std::process::{Command, Output, Stdio};
 
 use weida_testkit::free_address;
 
-fn run_gateway(folder: &Path, arguments: &[&str], stdin: &str) -> Output {
+pub(crate) fn run_gateway(folder: &Path, arguments: &[&str], stdin: &str) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
         .args(arguments)
         .current_dir(folder)
@@ -29,7 +29,7 @@ fn run_gateway(folder: &Path, arguments: &[&str], stdin: &str) -> Output {
     child.wait_with_output().expect("the binary ends")
 }
 
-fn text(bytes: &[u8]) -> &str {
+pub(crate) fn text(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).expect("output is UTF-8")
 }
 

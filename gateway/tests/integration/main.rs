@@ -22,6 +22,7 @@ mod routes;
 mod running;
 mod service;
 mod sparkplug;
+mod text_files;
 
 /// The time limit of each step of the adapter contract. Here it only ends a hung test.
 const CONTRACT_TIMEOUT: std::time::Duration = weida_testkit::TIMEOUT;

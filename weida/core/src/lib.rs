@@ -25,6 +25,7 @@ pub mod identity;
 pub mod level;
 pub mod limits;
 pub mod text;
+pub mod text_file;
 pub mod topic;
 pub mod trace;
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
-use weida_core::{Error, Fingerprint, Result};
+use weida_core::{Error, Fingerprint, Result, text_file};
 use zeroize::Zeroizing;
 
 use crate::reset::ResetKey;
@@ -45,15 +45,17 @@ pub enum Pem {
 }
 
 impl Pem {
-    /// Returns the bytes, reading the file if necessary.
+    /// Returns the text for the PEM parser, reading the file if necessary.
     pub(crate) fn load(&self) -> Result<Zeroizing<Vec<u8>>> {
-        match self {
-            Self::Bytes(bytes) => Ok(bytes.clone()),
+        let bytes = match self {
+            Self::Bytes(bytes) => bytes.clone(),
             Self::File(path) => std::fs::read(path).map(Zeroizing::new).map_err(|source| {
                 let path = path.clone();
                 Error::PemFile { path, source }
-            }),
-        }
+            })?,
+        };
+        let text = text_file::decode_pem(&bytes).into_owned();
+        Ok(Zeroizing::new(text.into_bytes()))
     }
 }
 

@@ -12,6 +12,7 @@ use crate::broker::URLS;
 pub(super) struct BrokerTable {
     /// The host and virtual host, from which the name is made.
     pub(super) label: String,
+    pub(super) vhost: String,
     pub(super) table: Table,
 }
 
@@ -29,6 +30,8 @@ impl<'a> ShovelUri<'a> {
     fn parse(text: &'a str, protocol: Protocol) -> Option<Self> {
         // The query may contain `@`.
         let (address, query) = text.split_once('?').unwrap_or((text, ""));
+        // A login or a file name that is not UTF-8 would be altered.
+        percent_decode_str(text).decode_utf8().ok()?;
         let mut parts = UrlParts::new(address);
         let login = parts.take_login();
         let is_direct = parts.authority.is_empty() || parts.authority.starts_with(':');
@@ -107,7 +110,15 @@ pub(super) fn convert(
     }
     options(key, first, protocol, &mut table, notes)?;
     let label = format!("{} {}", first.url.host, first.url.path);
-    Ok(BrokerTable { label, table })
+    let vhost = match &*first.url.path {
+        "" => "/".to_owned(),
+        path => path.to_owned(),
+    };
+    Ok(BrokerTable {
+        label,
+        vhost,
+        table,
+    })
 }
 
 fn options(

@@ -1,10 +1,13 @@
 //! The interface between `weida-gateway import` and the adapters that convert the configuration of
 //! other programs.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use weida_core::text_file::NotUtf8;
 
 use super::setup::toml_string;
 use crate::config::{MIB, files};
@@ -41,18 +44,25 @@ pub enum ImportError {
     Invalid(Note),
 }
 
-/// Reads a text file to convert.
+/// Reads a text file to convert, with one of the decoders of [`text_file`](files::text_file).
 ///
 /// # Errors
 ///
-/// Fails if it is not a readable UTF-8 file of at most 64 MiB.
-pub fn read_text(path: &Path) -> Result<String, ImportError> {
-    let decode = |bytes| String::from_utf8(bytes).map_err(io::Error::other);
-    let text = files::read_small(path, MAX_FILE_BYTES).and_then(decode);
-    text.map_err(|error| ImportError::Read {
+/// Fails if it is not a readable file of at most 64 MiB, or if `decode` rejects a line.
+pub fn read_text(
+    path: &Path,
+    decode: fn(&[u8]) -> Result<Cow<'_, str>, NotUtf8>,
+) -> Result<String, ImportError> {
+    let bytes = files::read_small(path, MAX_FILE_BYTES).map_err(|error| ImportError::Read {
         path: path.into(),
         error,
-    })
+    })?;
+    let invalid = |NotUtf8 { line }| {
+        let file = path.into();
+        let message = "this line is not UTF-8; save the file as UTF-8";
+        ImportError::Invalid(Origin { file, line }.note(message))
+    };
+    decode(&bytes).map(Cow::into_owned).map_err(invalid)
 }
 
 /// A line of an input file.

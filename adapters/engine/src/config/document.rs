@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use toml::de::DeTable;
+use weida_core::text_file;
 
 use super::tree::{Entry, Node, Origin, SourceFile, Table, Value, join};
 use super::{Diagnostics, Location, Section};
@@ -36,12 +37,13 @@ impl Document {
     /// Adds a file. Top-level arrays are concatenated, tables are merged, and a value that two
     /// files set is an error. After a syntax error (E002), the readable part is still added.
     pub fn add_file(&mut self, path: &Path, bytes: &[u8], out: &mut Diagnostics) {
-        let text = String::from_utf8_lossy(bytes).into_owned();
-        let file = SourceFile::new(path.display().to_string(), text, self.files);
+        let (text, has_invalid_bytes) = text_file::decode_lossy(bytes);
+        let file = SourceFile::new(path.display().to_string(), text.into_owned(), self.files);
         self.files += 1;
         let at = |span| Location::new(&Origin::Span(Arc::clone(&file), span), String::new());
-        if let Err(error) = str::from_utf8(bytes) {
-            let location = at(error.valid_up_to()..error.valid_up_to());
+        // TOML allows no other encoding in comments either.
+        if has_invalid_bytes && let Some(offset) = file.text.find(char::REPLACEMENT_CHARACTER) {
+            let location = at(offset..offset);
             return out.error("E002", location, "invalid UTF-8", "save the file as UTF-8");
         }
         let (table, errors) = DeTable::parse_recoverable(&file.text);
@@ -57,7 +59,8 @@ impl Document {
     /// Sets a key from the environment variable `variable`.
     ///
     /// `words` is the key's path in upper case. An item of an array of tables is selected by its
-    /// `name`. The value is converted to the key's type when the table is parsed.
+    /// `name`. The value is converted to the key's type when the table is parsed. U+FFFD in it
+    /// stands for bytes that are not UTF-8, and is an error.
     pub fn add_override(
         &mut self,
         variable: &str,
@@ -67,6 +70,11 @@ impl Document {
     ) {
         let origin = Origin::Env(variable.into());
         let keys: Vec<String> = words.iter().map(|word| word.to_ascii_lowercase()).collect();
+        if value.contains(char::REPLACEMENT_CHARACTER) {
+            let location = Location::new(&origin, keys.join("."));
+            let help = "set the variable to UTF-8 text";
+            return out.error("E014", location, "the value is not UTF-8", help);
+        }
         let table = Arc::make_mut(&mut self.root.table);
         if let Err((message, help)) = set(table, &keys, value, &origin) {
             let location = Location::new(&origin, keys.join("."));

@@ -12,6 +12,8 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as
 use std::path::Path;
 
 use rustix::fs::OFlags;
+pub use weida_core::text_file;
+use zeroize::Zeroizing;
 
 pub use self::edit::{LockedFile, committed, lock_for_reading};
 pub use self::replace::{folder_of, link_target, share_with_gateway, successor};
@@ -62,6 +64,37 @@ pub fn read_small(path: &Path, max: u64) -> io::Result<Vec<u8>> {
         is_public: is_public(path),
     });
     Ok(bytes)
+}
+
+/// Reads a PEM file of at most 1 MiB for a PEM parser.
+///
+/// # Errors
+///
+/// Fails like [`read_small`].
+pub fn read_pem(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
+    let bytes = Zeroizing::new(read_small(path, MIB)?);
+    let text = text_file::decode_pem(&bytes).into_owned();
+    Ok(Zeroizing::new(text.into_bytes()))
+}
+
+/// Reads a text file that no configuration refers to. It may be a pipe.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read, or is not [text](text_file).
+pub fn read_text(path: &Path) -> io::Result<String> {
+    let bytes = Zeroizing::new(fs::read(path)?);
+    Ok(text_file::decode(&bytes)?.into_owned())
+}
+
+/// Like [`read_text`], for a file that holds a [secret](text_file::decode_secret).
+///
+/// # Errors
+///
+/// Fails like [`read_text`].
+pub fn read_secret(path: &Path) -> io::Result<Zeroizing<String>> {
+    let bytes = Zeroizing::new(fs::read(path)?);
+    Ok(Zeroizing::new(text_file::decode_secret(&bytes)?))
 }
 
 /// Reads a file of at most 1 MiB, or reports it as [unavailable](Diagnostics::unavailable).

@@ -12,6 +12,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer};
 use sha2::{Digest as _, Sha256};
 use tracing::warn;
+use weida_core::text_file;
 use zeroize::Zeroizing;
 
 use super::mask::{is_variable_name, redact};
@@ -230,7 +231,7 @@ fn read(path: &Path) -> io::Result<Zeroizing<String>> {
     }
     let bytes = Zeroizing::new(files::read_small(path, MIB)?);
     let text = parse(&bytes).map_err(|problem| io::Error::other(format!("it {problem}")))?;
-    Ok(Zeroizing::new(text.to_owned()))
+    Ok(Zeroizing::new(text))
 }
 
 fn read_valid(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<Zeroizing<String>> {
@@ -244,14 +245,22 @@ fn read_valid(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<Zeroizing<S
     }
 }
 
-/// Returns the content of a secret file without its final line break, or what is wrong with it.
-fn parse(bytes: &[u8]) -> Result<&str, &'static str> {
-    let line = bytes.strip_suffix(b"\n").unwrap_or(bytes);
-    match str::from_utf8(line.strip_suffix(b"\r").unwrap_or(line)) {
-        Ok(text) if text.trim().is_empty() => Err("is empty"),
-        Ok(text) => Ok(text),
-        Err(_) => Err("is not UTF-8"),
+/// The reason why a file or variable holds no secret. Its text follows the name of that.
+#[derive(Debug, thiserror::Error)]
+enum Unusable {
+    #[error("is empty")]
+    Empty,
+    #[error("is not UTF-8 in line {}", .0.line)]
+    NotUtf8(#[from] text_file::NotUtf8),
+}
+
+/// Returns the secret in the content of a file or variable.
+fn parse(bytes: &[u8]) -> Result<String, Unusable> {
+    let text = text_file::decode_secret(bytes)?;
+    if text.trim().is_empty() {
+        return Err(Unusable::Empty);
     }
+    Ok(text)
 }
 
 /// Returns the secret `name` of the table at `path`, given the forms of it that are set.
@@ -277,13 +286,16 @@ pub(super) fn resolve(
     let value = Location::new(&entry.node.origin, key.path.clone());
     match entry.key.strip_prefix(name) {
         Some("_env") => {
-            if let Some(secret) = context.variable(text) {
-                return Some(Secret::new(secret));
-            }
-            if is_variable_name(text) {
+            let content = context.raw_variable(text);
+            let problem = match content.map(|content| parse(content.as_encoded_bytes())) {
+                Some(Ok(secret)) => return Some(Secret::new(secret)),
+                Some(Err(problem)) => Some(problem.to_string()),
+                None => is_variable_name(text).then(|| "is not set".to_owned()),
+            };
+            if let Some(problem) = problem {
                 let mut found = diagnostics(context);
                 report!(found, unavailable "E013" at value,
-                    "the environment variable {text} is not set";
+                    "the environment variable {text} {problem}";
                     help: "set {text} where the gateway starts, or use `{name}_file` instead");
                 out.extend(found);
                 let source = format!("${text}");
@@ -316,6 +328,12 @@ pub(super) fn resolve(
             );
             if context.allow_inline_secrets {
                 out.warning("W001", key, message, help);
+                // An override is a variable too.
+                if entry.node.origin.is_env()
+                    && let Ok(secret) = parse(text.as_bytes())
+                {
+                    return Some(Secret::new(secret));
+                }
                 return Some(Secret::new(text));
             }
             report!(out, error "E012" at key, "{message}";
@@ -348,7 +366,7 @@ fn from_file(
                 Ok(text) => return Some(Secret::new(text).with_file(&path)),
                 Err(problem) => (
                     format!("{} {problem}", path.display()),
-                    "write the secret into the file as one line of text",
+                    "write the secret into the file as one line of UTF-8 text",
                 ),
             }
         }

@@ -1,5 +1,6 @@
 //! One table of the configuration as it was written.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,9 +30,14 @@ impl Context {
     /// Returns the value of an environment variable, unless it is unset or empty.
     #[must_use]
     pub fn variable(&self, name: &str) -> Option<String> {
+        self.raw_variable(name)?.into_string().ok()
+    }
+
+    /// Like [`variable`](Self::variable), also for a value that is not UTF-8.
+    pub(super) fn raw_variable(&self, name: &str) -> Option<OsString> {
         let given = self.environment.iter().find(|(key, _)| key == name);
-        let value = given.map(|(_, value)| value.clone());
-        let value = value.or_else(|| std::env::var(name).ok());
+        let value = given.map(|(_, value)| value.into());
+        let value = value.or_else(|| std::env::var_os(name));
         value.filter(|value| !value.is_empty())
     }
 

@@ -7,7 +7,6 @@ use serde::Deserialize;
 use smart_default::SmartDefault;
 
 use super::testing::section;
-use super::units::parse_duration;
 use super::*;
 
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
@@ -201,7 +200,15 @@ fn secrets_are_masked_in_source_lines() {
 #[test]
 fn sizes_and_durations_need_a_unit() {
     assert_eq!(parse_duration("1h 30m"), Ok(Duration::from_secs(5400)));
-    assert_eq!(parse_duration("1.5"), Err(UnitError::Missing));
+    let error = |text| parse_duration(text).unwrap_err().0;
+    assert_eq!(error("1.5"), UnitError::Missing);
+    for months in ["5M", "1h 5M", "5M30s", "1 month", "2months"] {
+        assert_eq!(error(months), UnitError::Months);
+    }
+    for millis in [0, 1, DAY, 31 * DAY + 1, 90 * DAY, YEAR] {
+        let text = units::format_millis(millis);
+        assert_eq!(parse_duration(&text), Ok(Duration::from_millis(millis)));
+    }
     assert_eq!(["64KB", "2 GiB"].map(parse_size), [Ok(64_000), Ok(2 * GIB)]);
     assert_eq!(parse_size("99999999999999TiB"), Err(UnitError::TooLarge));
     for invalid in ["", "KiB", "1.5MiB", "1kib", "-1B"] {

@@ -19,6 +19,9 @@ pub const DAY: u64 = 24 * HOUR;
 /// Milliseconds in 365 days, the longest duration that any key accepts.
 pub const YEAR: u64 = 365 * DAY;
 
+/// The units of a duration that messages name.
+pub(super) const DURATION_UNITS: &str = "ms, s, m, h and d";
+
 /// The reason why a string is not a duration or size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
@@ -31,17 +34,49 @@ pub enum UnitError {
     /// The value does not fit in 64 bits.
     #[error("the value is too large")]
     TooLarge,
+    /// A duration has the unit `M`, `month` or `months`.
+    #[error("months are not a unit, and minutes are written `m`")]
+    Months,
 }
 
-/// Parses a duration such as `250ms`, `8s`, `7d` or `1h 30m`.
-pub(super) fn parse_duration(text: &str) -> Result<Duration, UnitError> {
-    if text.parse::<f64>().is_ok() {
-        return Err(UnitError::Missing);
+/// The reason why a string is not a duration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{0}; the units are {DURATION_UNITS}")]
+pub struct DurationError(pub(super) UnitError);
+
+/// Parses a duration such as `250ms`, `8s`, `7d` or `1h 30m`, in a file, a flag or a request.
+///
+/// # Errors
+///
+/// Fails if a unit is missing or unknown, or if the value overflows. Months are refused, because
+/// `5M` is meant as minutes.
+pub fn parse_duration(text: &str) -> Result<Duration, DurationError> {
+    let mut units = text.split(|letter: char| !letter.is_alphabetic());
+    if units.any(|unit| matches!(unit, "M" | "month" | "months")) {
+        return Err(DurationError(UnitError::Months));
     }
-    humantime::parse_duration(text).map_err(|error| match error {
-        humantime::DurationError::NumberOverflow => UnitError::TooLarge,
-        _ => UnitError::Malformed("duration"),
+    humantime::parse_duration(text).map_err(|error| {
+        DurationError(match error {
+            _ if text.parse::<f64>().is_ok() => UnitError::Missing,
+            humantime::DurationError::NumberOverflow => UnitError::TooLarge,
+            _ => UnitError::Malformed("duration"),
+        })
     })
+}
+
+/// Formats milliseconds for [`parse_duration`], so with days as the largest unit.
+pub(super) fn format_millis(millis: u64) -> String {
+    let rest = humantime::format_duration(Duration::from_millis(millis % DAY));
+    let days = match millis / DAY {
+        0 => return rest.to_string(),
+        1 => "1day".to_owned(),
+        days => format!("{days}days"),
+    };
+    if millis.is_multiple_of(DAY) {
+        days
+    } else {
+        format!("{days} {rest}")
+    }
 }
 
 /// Parses a size such as `64B`, `64KiB` or `2GiB`. `KB`, `MB` and `GB` are powers of 1000.

@@ -15,8 +15,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::invalid;
 use super::units::{
-    DAY, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_size, parse_duration,
-    parse_size,
+    DAY, DURATION_UNITS, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, format_millis,
+    format_size, parse_duration, parse_size,
 };
 
 /// Implements `JsonSchema` with a schema that is always inlined.
@@ -119,14 +119,16 @@ const SIZE: Notation = Notation {
 
 const DURATION: Notation = Notation {
     parse: |text| {
+        // In a file, even zero has a unit.
+        if text == "0" {
+            return Err(UnitError::Missing);
+        }
+        let duration = parse_duration(text).map_err(|error| error.0)?;
         // Rounded up, because zero often disables a timer.
-        let millis = parse_duration(text)?.as_nanos().div_ceil(1_000_000);
+        let millis = duration.as_nanos().div_ceil(1_000_000);
         millis.try_into().map_err(|_| UnitError::TooLarge)
     },
-    format: |millis| match millis {
-        YEAR => "365days".to_owned(),
-        _ => humantime::format_duration(Duration::from_millis(millis)).to_string(),
-    },
+    format: format_millis,
     guesses: &[SECOND, 1],
     prefixes: &[
         (&["ms", "mil"], 1),
@@ -135,7 +137,7 @@ const DURATION: Notation = Notation {
         (&["h"], HOUR),
         (&["d"], DAY),
     ],
-    units: "ms, s, m, h and d",
+    units: DURATION_UNITS,
 };
 
 impl Notation {
@@ -178,13 +180,11 @@ impl<const MIN: u64, const MAX: u64> Visitor<'_> for Amount<MIN, MAX> {
         let quoted = |amount: u64| format!("\"{}\"", (self.0.format)(amount));
         match (self.0.parse)(text) {
             Ok(amount) if (MIN..=MAX).contains(&amount) => Ok(amount),
-            // `M` parses as months, but stands for minutes where months are out of range.
-            Ok(amount) if !text.ends_with('M') => {
+            Ok(amount) => {
                 let bounds = [MIN, MAX].map(quoted);
                 Err(out_of_range(format!("{text:?}"), bounds, amount < MIN))
             }
-            result => {
-                let error = result.err().unwrap_or(UnitError::Malformed("duration"));
+            Err(error) => {
                 let mut guesses = self.0.guess(text.trim()).into_iter();
                 let help = match guesses.find(|amount| (MIN..=MAX).contains(amount)) {
                     Some(guess) => format!("write `$KEY = {}`", quoted(guess)),

@@ -1,17 +1,19 @@
 //! Opens a client: TLS, the choice of a SASL mechanism, and the login.
 
+use std::future::ready;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use krafka::__private::kafka_metadata;
-use krafka::auth::{AuthConfig, OAuthBearerToken, TlsConfig};
+use krafka::auth::{AuthConfig, OAuthBearerToken, TlsConfig, TlsIdentity};
 use krafka::{Kafka, KrafkaError, MetadataRecoveryStrategy};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use weida_engine::adapter::ComponentError;
-use weida_engine::config::{Alpn, BrokerConfig, Secret, Time};
+use weida_engine::config::{Alpn, BrokerConfig, Secret, Time, files};
 use weida_net::oauth::{Token, TokenSource};
 use weida_net::{
     BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, Protocol, Retry, ServerPool,
@@ -28,7 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// download from a broker that is gone.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(1800);
-/// How often the certificate files are read again, for the connections that the library opens.
+/// How often the client certificate is read again, for the connections that the library opens.
 const TLS_RELOAD: Duration = Duration::from_secs(60);
 /// The library fetches a new token 30 s before the expiry that it was told, and refuses to use one
 /// after that. With this lifetime, it keeps a token for 2 s, so that the token's source decides
@@ -252,7 +254,7 @@ impl Broker {
             format!("{}:{}", url.host, url.port)
         };
         if url.tls {
-            auth = auth.with_tls(self.tls());
+            auth = auth.with_tls(self.tls()?);
         }
         let builder = Kafka::builder(address)
             .client_id("weida-gateway")
@@ -266,23 +268,31 @@ impl Broker {
         Box::pin(builder.connect()).await
     }
 
-    fn tls(&self) -> TlsConfig {
+    /// Passes the files' contents, because the library skips a section after a byte order mark.
+    fn tls(&self) -> krafka::Result<TlsConfig> {
+        fn read(path: &Path) -> krafka::Result<Vec<u8>> {
+            let unreadable =
+                |error| KrafkaError::config(format!("cannot read {}: {error}", path.display()));
+            Ok(files::read_pem(path).map_err(unreadable)?.to_vec())
+        }
+
         let config = self.config.tls.clone().unwrap_or_default();
         let mut tls = match &config.ca_file {
-            Some(path) => TlsConfig::new().with_ca_cert(path.to_string_lossy()),
+            Some(path) => TlsConfig::new().with_ca_cert_pem(read(path)?),
             None => TlsConfig::new().with_native_roots(),
         };
-        if let (Some(chain), Some(key)) = (&config.cert_file, &config.key_file) {
-            tls = tls.with_client_cert(chain.to_string_lossy(), key.to_string_lossy());
+        if let (Some(chain), Some(key)) = (config.cert_file, config.key_file) {
+            let identity = move || Ok(TlsIdentity::from_pem(read(&chain)?, read(&key)?));
+            tls = tls.with_client_identity_provider(move || ready(identity()));
         }
         if let Some(name) = config.server_name {
             tls = tls.with_sni_hostname(name);
         }
-        match config.alpn {
+        Ok(match config.alpn {
             Alpn::Off => tls,
             Alpn::Protocol => tls.with_kafka_alpn(),
             Alpn::Name(name) => tls.with_alpn_protocols(vec![name.into_bytes()]),
-        }
+        })
     }
 
     /// Names the cause of a failed connection attempt.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use weida_engine::access::acl::fill_variables;
 use weida_engine::adapter::import::{ImportError, Note, Origin, Table, read_text};
+use weida_engine::config::files::text_file;
 
 use super::filters::intersection;
 use crate::codec::TopicFilter;
@@ -71,7 +72,8 @@ impl AclFile {
         let mut user = None;
         let file = Arc::<Path>::from(path);
         let mut denied_patterns = Vec::new();
-        for (text, line) in read_text(path)?.lines().map(str::trim).zip(1..) {
+        let content = read_text(path, text_file::decode_commented)?;
+        for (text, line) in content.lines().map(str::trim).zip(1..) {
             let file = Arc::clone(&file);
             let origin = Origin { file, line };
             match split_word(text) {

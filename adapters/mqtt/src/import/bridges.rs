@@ -135,10 +135,19 @@ pub(super) fn convert(
         has_password |= table.get("password").is_some();
         out.tables.push(("[[broker]]", table));
         let topics = scope.all(&["topic"]).into_iter().map(BridgeTopic::parse);
+        let topics: Vec<_> = topics.collect::<Result<_, _>>()?;
+        for topic in &topics {
+            if topic.is_out && topic.local.starts_with("$SYS") {
+                out.notes.push(topic.origin.note(
+                    "Mosquitto's `$SYS` statistics and bridge states are not forwarded, because \
+                     the gateway does not publish them; read its `/metrics` instead",
+                ));
+            }
+        }
         bridges.push(Bridge {
             name,
             origin: scope.origin.clone(),
-            topics: topics.collect::<Result<_, _>>()?,
+            topics,
             keeps_retain: scope.flag("bridge_outgoing_retain")? != Some(false),
             queues_qos0: queues_qos0(conf, scope)?,
         });
@@ -319,9 +328,15 @@ fn session(
     {
         table.text("mqtt.notification_topic", &setting.value);
     }
-    if let Some(setting) = local_only {
-        let message = "the bridge's state is not published locally; see `weida-gateway status`";
-        notes.push(setting.origin.note(message));
+    // Mosquitto publishes the state to its own clients too, and does so by default.
+    if notifies || local_only.is_some() {
+        let setting = local_only.or_else(|| scope.any(&["notifications", "notification_topic"]));
+        let origin = setting.map_or(&scope.origin, |setting| &setting.origin);
+        let topic = scope.get("notification_topic");
+        let topic = topic.map_or("$SYS/broker/connection/CLIENT_ID/state", |s| &s.value);
+        notes.push(origin.note(format!(
+            "local clients no longer get the bridge's state at `{topic}`; see `weida-gateway status`"
+        )));
     }
     if let Some(size @ 1..) = scope.number("bridge_max_packet_size")? {
         table.text(

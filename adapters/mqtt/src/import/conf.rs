@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use weida_engine::adapter::import::{ImportError, Note, Origin, read_text};
+use weida_engine::config::files::text_file;
 
 /// The keys that belong to the listener before them.
 const LISTENER_KEYS: &str = "bind_interface cafile capath certfile ciphers ciphers_tls1.3 crlfile \
@@ -12,6 +13,11 @@ const LISTENER_KEYS: &str = "bind_interface cafile capath certfile ciphers ciphe
     max_topic_alias mount_point plugin_use protocol psk_hint require_certificate socket_domain \
     tls_engine tls_engine_kpass_sha1 tls_keyform tls_version use_identity_as_username \
     use_subject_as_username use_username_as_clientid websockets_origin";
+/// The listener keys that keep no client out, so that a misplaced one is harmless.
+const TUNING_KEYS: &str = "ciphers ciphers_tls1.3 dhparamfile http_dir max_connections max_qos \
+    maximum_qos max_topic_alias tls_version";
+/// The keys that load a plugin. Its options follow.
+const PLUGIN_KEYS: &str = "auth_plugin global_plugin plugin plugin_load";
 /// The keys that belong to a listener with `per_listener_settings`, and otherwise to the broker.
 const SECURITY_KEYS: &str = "acl_file allow_anonymous allow_zero_length_clientid auth_plugin \
     auto_id_prefix password_file plugin psk_file";
@@ -130,6 +136,8 @@ pub(super) struct MosquittoConf {
     pub(super) default_listener: Scope,
     pub(super) listeners: Vec<Scope>,
     pub(super) bridges: Vec<Scope>,
+    /// The options of each plugin. Its origin is the line that loads it.
+    pub(super) plugins: Vec<Scope>,
     per_listener_settings: bool,
     /// The folder of the main file.
     folder: PathBuf,
@@ -146,6 +154,7 @@ impl MosquittoConf {
             default_listener: Scope::new(origin),
             listeners: Vec::new(),
             bridges: Vec::new(),
+            plugins: Vec::new(),
             per_listener_settings: false,
             folder: path.parent().map(Path::to_owned).unwrap_or_default(),
         };
@@ -169,14 +178,18 @@ impl MosquittoConf {
 
     /// Returns whether no key configures a listener, in which case Mosquitto admits local clients.
     pub(super) fn is_local_only(&self) -> bool {
-        self.listeners.is_empty() && self.default_listener.settings.is_empty()
+        let mut settings = self.default_listener.settings.iter();
+        self.listeners.is_empty() && settings.all(|setting| setting.key == "tls_version")
     }
 
     fn read_file(&mut self, file: Arc<Path>, is_main: bool) -> Result<(), ImportError> {
         // A `listener` or `connection` extends to the next one in the same file.
         let mut listener = None;
         let mut bridge = None;
-        for (text, line) in read_text(&file)?.lines().map(str::trim).zip(1..) {
+        let content = read_text(&file, |bytes| {
+            text_file::decode_checking(bytes, without_comment)
+        })?;
+        for (text, line) in content.lines().map(str::trim).zip(1..) {
             if text.is_empty() || text.starts_with('#') {
                 continue;
             }
@@ -188,6 +201,10 @@ impl MosquittoConf {
                 ImportError::Invalid(origin.note(message))
             };
             let is_in = |keys: &str| keys.split(' ').any(|known| known == key);
+            if is_in(PLUGIN_KEYS) {
+                self.plugins.push(Scope::new(origin.clone()));
+            }
+            let is_option = key.starts_with("plugin_opt_") || key.starts_with("auth_opt_");
             let scope = if key == "include_dir" && is_main {
                 self.read_folder(&self.path(value.trim()))?;
                 continue;
@@ -202,12 +219,16 @@ impl MosquittoConf {
             } else if matches!(key, "port" | "bind_address") {
                 self.default_listener.origin = origin.clone();
                 &mut self.default_listener
+            } else if is_option && let Some(index) = self.plugins.len().checked_sub(1) {
+                &mut self.plugins[index]
             } else if is_in(BRIDGE_KEYS) || key.starts_with("bridge_") {
                 &mut self.bridges[bridge.ok_or_else(|| misplaced("connection"))?]
             } else if is_in(LISTENER_KEYS) || (is_in(SECURITY_KEYS) && self.per_listener_settings) {
                 match listener {
                     Some(index) => &mut self.listeners[index],
                     None if self.listeners.is_empty() => &mut self.default_listener,
+                    // Nothing reads it there, so it gets a note.
+                    None if is_in(TUNING_KEYS) => &mut self.global,
                     // Guessing the listener could leave the intended one unprotected.
                     None => return Err(misplaced("listener")),
                 }
@@ -257,12 +278,37 @@ impl MosquittoConf {
     pub(super) fn unconverted(&self) -> impl Iterator<Item = Note> {
         let scopes = [&self.global, &self.default_listener].into_iter();
         let scopes = scopes.chain(&self.listeners).chain(&self.bridges);
-        let settings = scopes.flat_map(|scope| &scope.settings);
+        let settings = scopes
+            .chain(&self.plugins)
+            .flat_map(|scope| &scope.settings);
         let unused = settings.filter(|setting| !setting.is_used.get());
         unused.map(|Setting { key, origin, .. }| {
             origin.note(format!("`{key}` is not converted{}", advice(key)))
         })
     }
+}
+
+/// Returns a line without its comment. A login, a name or a path extends to the end of the line.
+fn without_comment(line: &str) -> &str {
+    const WHOLE_LINE_SUFFIXES: &str =
+        "password username clientid file path _dir _topic _alpn _prefixes";
+    let line = line.trim();
+    if line.starts_with('#') {
+        return "";
+    }
+    let (key, value) = line.split_once([' ', '\t']).unwrap_or((line, ""));
+    let mut suffixes = WHOLE_LINE_SUFFIXES.split(' ');
+    if suffixes.any(|suffix| key.ends_with(suffix)) {
+        return line;
+    }
+    // The first word is never a comment, because `#` is also a topic filter.
+    let value = value.trim_start();
+    let start = [" #", "\t#"]
+        .iter()
+        .filter_map(|mark| value.find(mark))
+        .min();
+    let comment_bytes = start.map_or(0, |start| value.len() - start);
+    &line[..line.len() - comment_bytes]
 }
 
 fn advice(key: &str) -> &'static str {
@@ -272,6 +318,7 @@ fn advice(key: &str) -> &'static str {
         "ciphers" | "ciphers_tls1.3" | "dhparamfile" => {
             "; the gateway offers all of its AES-GCM and ChaCha20 suites with ECDHE"
         }
+        "tls_version" => "; it belongs to no listener, and a bridge has `bridge_tls_version`",
         "memory_limit" => "; see `limits.memory_max`",
         "include_dir" => "; Mosquitto also reads it only in the main file",
         _ if key.starts_with("log_") || key == "connection_messages" => {

@@ -4,6 +4,7 @@
 //! conflict, each listener therefore gets a group of its own, and routes connect the groups.
 
 mod access;
+mod plugins;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -287,7 +288,7 @@ fn own_settings(
             table.list("mqtt.websocket.paths", &["/", "/mqtt", "/ws"]);
             table.list("mqtt.websocket.origins", &origins);
         }
-        Some((_, setting)) => return Err(setting.invalid("`mqtt` or `websockets`")),
+        Some((_, setting)) => return Err(setting.invalid("`mqtt`, `websockets` or `http_api`")),
     }
     match scope.number("max_connections")? {
         Some(count @ 1..=MAX_SESSIONS) => {

@@ -43,7 +43,7 @@ pub(crate) use self::reader::{IncomingMessage, SubscriptionReader};
 use self::keepalive::Keepalive;
 use super::Broker;
 use super::broker::Connect;
-use super::login::{Login, warn_if_expiring};
+use super::login::{Login, split_credentials, warn_if_expiring};
 use super::notice::ServerNotice;
 use super::server_details::ServerDetails;
 use crate::client::reason;
@@ -224,8 +224,11 @@ fn options(
         Login::Credentials(file) => {
             let text = file.current();
             warn_if_expiring(&broker.name, text.expose());
-            let options = options.credentials(text.expose());
-            options.map_err(|error| reason::BAD_SEED.with_detail(error))?
+            let (jwt, seed) = split_credentials(text.expose()).ok_or(reason::BAD_SEED)?;
+            let key = nkeys::KeyPair::from_seed(seed).map_err(|_| reason::BAD_SEED)?;
+            options.jwt(jwt.to_owned(), move |nonce| {
+                ready(key.sign(&nonce).map_err(async_nats::AuthError::new))
+            })
         }
     })
 }

@@ -43,6 +43,16 @@ impl Login {
     }
 }
 
+/// Returns the JWT and the seed of a credentials file: the lines after its two `BEGIN` markers.
+pub(super) fn split_credentials(text: &str) -> Option<(&str, &str)> {
+    let mut lines = text.lines().map(str::trim);
+    let mut block = || {
+        lines.find(|line| line.starts_with("---") && line.contains("BEGIN"))?;
+        lines.next()
+    };
+    Some((block()?, block()?))
+}
+
 /// Logs a warning if the JWT in a credentials file expires soon.
 pub(super) fn warn_if_expiring(broker: &str, credentials: &str) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);

@@ -13,11 +13,11 @@ use nkeys::KeyPair;
 use serde_json::{Value, json};
 use weida_engine::metrics::{BROKER_CONNECTS, BROKER_DISCONNECTS};
 use weida_engine::{MemoryRouteTable, Outcome};
-use weida_testkit::TestCa;
+use weida_testkit::{TestCa, eventually};
 
 use crate::fixture::{
-    Fixture, Server, Table, TestClient, Version, broker_config, durable, envelope, next, push,
-    stream_source, subject_sink,
+    Fixture, Server, TIMEOUT, Table, TestClient, Version, broker_config, durable, envelope, next,
+    push, stream_source, subject_sink,
 };
 use crate::with_both;
 
@@ -151,13 +151,7 @@ async fn certificates_are_verified_on_both_sides(version: Version) {
     let broker = broker.with("tls.server_name = 'nats.example'");
     // A broker without routes connects through async-nats, which verifies the name itself.
     let idle = Fixture::start(&broker, MemoryRouteTable::new(), Vec::new(), Vec::new());
-    assert!(
-        weida_testkit::eventually(
-            || idle.count(&BROKER_CONNECTS) == 1,
-            crate::fixture::TIMEOUT
-        )
-        .await
-    );
+    assert!(eventually(|| idle.count(&BROKER_CONNECTS) == 1, TIMEOUT).await);
     idle.stop().await;
     assert_connects(broker.clone()).await;
     let broker = broker.with(&url(&mapping_server));
@@ -218,9 +212,15 @@ async fn credentials_file_works_until_its_jwt_expires(version: Version) {
             user.seed().unwrap(),
         );
         let path = server.dir().join(format!("{exp}.creds"));
-        write_secret(&path, &file);
+        write_secret(&path, file.trim_end());
         broker_config(&server).with(&format!("creds_file = {path:?}"))
     };
     assert_connects(credentials(4_000_000_000)).await;
+    // A broker without routes connects like a route from a stream.
+    let broker = credentials(4_000_000_000);
+    let idle = Fixture::start(&broker, MemoryRouteTable::new(), Vec::new(), Vec::new());
+    let has_connected = || idle.count(&BROKER_CONNECTS) > 0;
+    assert!(eventually(has_connected, TIMEOUT).await);
+    idle.stop().await;
     assert_rejected(credentials(1_700_000_001)).await;
 }

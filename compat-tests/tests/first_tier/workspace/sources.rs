@@ -65,6 +65,73 @@ fn one_file_opens_http_connections() {
     assert_eq!(files, ["adapters/net/src/http.rs"]);
 }
 
+/// Returns the path and the code of each source file of the product, without comments and tests.
+fn product_files() -> Vec<(String, String)> {
+    let mut files = text_files();
+    files.retain(|(path, _)| {
+        let is_test = path.starts_with("compat-tests/") || path.contains("tests");
+        path.ends_with(".rs") && path.contains("/src/") && !is_test
+    });
+    for (_, text) in &mut files {
+        let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let lines = code.lines().filter(|line| !line.trim().starts_with("//"));
+        *text = Vec::from_iter(lines).join("\n");
+    }
+    files
+}
+
+/// A reader of its own would treat a byte order mark or invalid bytes differently. Use `read_text`,
+/// `read_secret` or `read_pem` of `weida_engine::config::files`, or `weida_core::text_file`.
+#[test]
+fn text_files_are_decoded_in_one_place() {
+    const EXEMPT: &[&str] = &[
+        // These read what the kernel, the gateway itself or a socket has written.
+        "gateway/src/allocator.rs",
+        "gateway/src/cli/bridge.rs",
+        "gateway/src/cli/demo/",
+        "gateway/src/cli/serving.rs",
+        "gateway/src/cluster/copy.rs",
+        "gateway/src/config/machine",
+        "gateway/src/process/host.rs",
+        "gateway/src/storage/",
+        // These copy or hash a file, or read a binary one.
+        "gateway/src/config/last_run.rs",
+        "gateway/src/config/route/expressions.rs",
+        "gateway/src/process/files.rs",
+        // These pass the bytes to a parser that decodes them.
+        "adapters/nats/src/config/broker.rs",
+        "adapters/net/src/check.rs",
+        "gateway/login/src/config.rs",
+        "gateway/login/src/jwt.rs",
+        "gateway/src/process/identity.rs",
+    ];
+    let reads_text = Regex::new(r"read_to_string|\.read_line\(|pem_file_iter|pem_reader").unwrap();
+    let reads_bytes = Regex::new(r"fs::read\(|read_small\(|read_if_available\(").unwrap();
+    let mut offenders = Vec::new();
+    for (path, code) in product_files() {
+        if EXEMPT.iter().any(|exempt| path.starts_with(exempt)) {
+            continue;
+        }
+        let decodes = code.contains("text_file::");
+        for line in code.lines().filter(|line| !line.contains("\"/proc/")) {
+            if reads_text.is_match(line) || !decodes && reads_bytes.is_match(line) {
+                offenders.push(format!("{path}: {}", line.trim()));
+            }
+        }
+    }
+    assert_eq!(offenders, [""; 0]);
+}
+
+/// All other code calls `weida_engine::config::parse_duration`, which refuses `5M`.
+#[test]
+fn one_file_parses_durations() {
+    let parses = Regex::new(r"humantime::(\{[^}]*)?(parse_duration|Duration)\b").unwrap();
+    let mut files = product_files();
+    files.retain(|(_, code)| parses.is_match(code));
+    let paths = Vec::from_iter(files.into_iter().map(|(path, _)| path));
+    assert_eq!(paths, ["adapters/engine/src/config/units.rs"]);
+}
+
 /// The gateway fixture would silently stop waiting for subscriptions if an adapter reworded these.
 #[test]
 fn reasons_that_the_fixture_waits_for_exist_in_the_adapters() {

@@ -72,7 +72,10 @@ pub(in crate::admin) async fn add(
 ) -> Result<Json<BanInfo>, Problem> {
     let Json(ban) = body.map_err(|error| Problem::malformed(error.body_text()))?;
     let selectors = parse(&state, &ban.clients)?;
-    let duration = ban.duration.as_deref().map(humantime::parse_duration);
+    let duration = ban
+        .duration
+        .as_deref()
+        .map(weida_engine::config::parse_duration);
     let duration = (duration.transpose())
         .map_err(|error| Problem::malformed(format!("invalid duration: {error}")))?;
     if ban.reason.as_ref().map_or(0, String::len) > MAX_REASON_BYTES {

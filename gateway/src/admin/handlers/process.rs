@@ -341,7 +341,7 @@ pub(in crate::admin) async fn retirement(
 
 /// Parses a duration of at most one day.
 fn parse_duration(text: &str) -> Result<Duration, Problem> {
-    let parsed = humantime::parse_duration(text);
+    let parsed = weida_engine::config::parse_duration(text);
     let parsed = parsed.map_err(|error| Problem::malformed(format!("{text:?}: {error}")))?;
     if parsed <= LOG_TTL.0 {
         Ok(parsed)

@@ -24,7 +24,7 @@ const PREFIX: &str = "bridge-";
 pub(super) fn report(own: &Path, draft: &ConfigDraft) {
     for dir in state_dirs().into_iter().filter(|dir| dir != own) {
         let file = dir.join(DEFAULT_FILE);
-        let Ok(text) = std::fs::read_to_string(&file) else {
+        let Ok(text) = weida_engine::config::files::read_text(&file) else {
             continue;
         };
         let socket = admin_location(&config_input(file.clone())).socket;

@@ -26,7 +26,10 @@ pub(super) fn listener(bind: SocketAddr) -> PeerListener {
 /// Returns the listener's address in the file of the previous start, if it is on loopback. Any
 /// other address must be requested at each start.
 pub(super) fn previous_address(file: &Path) -> Option<SocketAddr> {
-    let table: toml::Table = std::fs::read_to_string(file).ok()?.parse().ok()?;
+    let table: toml::Table = weida_engine::config::files::read_text(file)
+        .ok()?
+        .parse()
+        .ok()?;
     let bind = table.get("listener")?.get(0)?.get("bind")?.as_str()?;
     let address: SocketAddr = bind.parse().ok()?;
     address.ip().is_loopback().then_some(address)

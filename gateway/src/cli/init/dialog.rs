@@ -397,13 +397,11 @@ fn ask(question: &str) -> Result<String, Exit> {
 }
 
 fn read_line(question: &str) -> Result<String, Exit> {
-    let mut line = String::new();
+    let mut line = Zeroizing::new(Vec::new());
     let prompted = write!(std::io::stderr(), "{question}: ");
-    match prompted.and_then(|()| std::io::stdin().lock().read_line(&mut line)) {
-        Ok(1..) => {
-            line.truncate(line.trim_end_matches(['\r', '\n']).len());
-            Ok(line)
-        }
+    match prompted.and_then(|()| std::io::stdin().lock().read_until(b'\n', &mut line)) {
+        Ok(1..) => weida_core::text_file::decode_secret(&line)
+            .map_err(|_| terminal::fail_with("the answer is not UTF-8")),
         Ok(0) | Err(_) => Err(no_input()),
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 use weida_engine::config::NamedPeer;
-use weida_engine::config::files::{LockedFile, folder_of};
+use weida_engine::config::files::{LockedFile, folder_of, text_file};
 
 const NAME: &str = "added-sites.toml";
 const HEADER: &str = "# `weida-gateway sites` rewrites this file, and does not keep comments.\n\n";
@@ -47,7 +47,7 @@ impl SitesFile {
             fs::set_permissions(&self.folder, Permissions::from_mode(0o755))?;
         }
         let file = LockedFile::open(&self.path())?;
-        let text = str::from_utf8(file.content()).map_err(io::Error::other)?;
+        let text = text_file::decode(file.content())?;
         let mut document: Table = text.parse().map_err(io::Error::other)?;
         let mut peers = match document.remove("peer") {
             Some(Value::Array(peers)) => peers,

@@ -1,13 +1,38 @@
 //! Warns about ACL rules that were written for a gateway that applied only the first matching rule.
 
+use std::collections::{BTreeSet, HashMap};
+
 use weida_engine::access::acl::AclRule;
 use weida_engine::config::Diagnostics;
 use weida_engine::report;
 
 /// Reports each rule that a later rule for the same clients makes ineffective.
 pub(super) fn check(rules: &[AclRule], out: &mut Diagnostics) {
+    // A file may have a rule for each of many users. Only the same principal or a prefix can cover
+    // one, so other pairs are not compared.
+    let mut by_principal: HashMap<String, Vec<usize>> = HashMap::new();
+    let mut with_prefix = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
-        for later in &rules[index + 1..] {
+        for name in rule
+            .principals
+            .iter()
+            .map(|principal| principal.to_string())
+        {
+            if name.ends_with('*') {
+                with_prefix.push(index);
+            } else {
+                by_principal.entry(name).or_default().push(index);
+            }
+        }
+    }
+    for (index, rule) in rules.iter().enumerate() {
+        let names = rule
+            .principals
+            .iter()
+            .map(|principal| principal.to_string());
+        let with_same = names.filter_map(|name| by_principal.get(&name)).flatten();
+        let related: BTreeSet<usize> = with_same.chain(&with_prefix).copied().collect();
+        for later in related.range(index + 1..).map(|later| &rules[*later]) {
             let is_covered = |principal| {
                 let mut wider = later.principals.iter();
                 wider.any(|wider| wider.covers(principal))

@@ -17,7 +17,7 @@ pub(in crate::monitor) fn has_elapsed(timer: Duration, start: Instant, now: Inst
 pub(super) fn capped(timer: Duration) -> Duration {
     static CAP: LazyLock<Duration> = LazyLock::new(|| match std::env::var("WEIDA_ALARM_TIMER") {
         Ok(text) if cfg!(debug_assertions) => {
-            humantime::parse_duration(&text).unwrap_or(Duration::MAX)
+            weida_engine::config::parse_duration(&text).unwrap_or(Duration::MAX)
         }
         Ok(_) | Err(_) => Duration::MAX,
     });

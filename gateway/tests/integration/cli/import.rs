@@ -18,7 +18,7 @@ struct Imported {
 
 impl Imported {
     /// Converts the first of `files`. A result with exit code 0 must pass `check`.
-    fn new(format: &str, files: &[(&str, &str)]) -> Self {
+    fn new(format: &str, files: &[(&str, impl AsRef<[u8]>)]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         for (name, content) in files {
             let path = folder.path().join(name);
@@ -39,7 +39,7 @@ impl Imported {
         }
     }
 
-    fn valid(format: &str, files: &[(&str, &str)]) -> Self {
+    fn valid(format: &str, files: &[(&str, impl AsRef<[u8]>)]) -> Self {
         let imported = Self::new(format, files);
         assert_eq!(imported.code, Some(0), "{}", imported.notes);
         imported
@@ -384,4 +384,143 @@ fn shovels_become_routes() {
         "d.json:16: federation-upstream \"up\": not converted",
     ]);
     assert!(!imported.notes.contains("timestamp") && !imported.notes.contains("s3"));
+}
+
+#[test]
+fn latin1_is_allowed_in_comments_and_named_elsewhere() {
+    let conf =
+        b"# K\xfchlraum\nlistener 1883 127.0.0.1 # B\xfcro\nallow_anonymous true\nacl_file acl";
+    let acl = b"# K\xfchlraum\ntopic a/#\n";
+    Imported::valid("mosquitto", &[("m.conf", &conf[..]), ("acl", acl)])
+        .assert_has("acl = [{ publish = ['a/#'] }]");
+    for line in [&b"remote_password a #gr\xfcn"[..], b"topic # in 0 gr\xfcn/"] {
+        let conf = [b"connection up\naddress a.example\n", line].concat();
+        let imported = Imported::new("mosquitto", &[("m.conf", conf)]);
+        assert_eq!(imported.code, Some(1));
+        imported.assert_notes(&["m.conf:3: this line is not UTF-8"]);
+    }
+}
+
+#[test]
+fn local_bridge_state_and_statistics_get_a_note() {
+    let bridge = "connection up\naddress a.example\ntopic a out 1\n";
+    for (keys, note) in [
+        (
+            "",
+            "m.conf:1: local clients no longer get the bridge's state",
+        ),
+        ("notification_topic up/state", "m.conf:4: local clients"),
+        ("topic $SYS/broker/# out", "m.conf:4: Mosquitto's `$SYS`"),
+    ] {
+        Imported::valid("mosquitto", &[("m.conf", format!("{bridge}{keys}"))])
+            .assert_notes(&[note]);
+    }
+    let silent = format!("{bridge}notifications false");
+    assert_eq!(
+        Imported::valid("mosquitto", &[("m.conf", silent)]).notes,
+        ""
+    );
+}
+
+#[test]
+fn http_api_listener_and_stray_tls_version_do_not_stop_the_import() {
+    let main = "listener 1883\nallow_anonymous true\nlistener 9883\nprotocol http_api\n\
+                http_dir /usr/share/mosquitto/dashboard\ninclude_dir d\n";
+    let bridge = "connection up\naddress a.example\ntopic a\ntls_version tlsv1.2\n";
+    let imported = Imported::valid("mosquitto", &[("m.conf", main), ("d/up.conf", bridge)]);
+    imported.assert_has("listener = [{ bind = '0.0.0.0:1883' }]\nbroker = [{ name = 'up' }]");
+    imported.assert_notes(&[
+        "m.conf:4: the listener of line 3 is left out",
+        "up.conf:4: `tls_version` is not converted",
+    ]);
+    Imported::valid("mosquitto", &[("m.conf", bridge)])
+        .assert_has("listener = [{ bind = '127.0.0.1:1883' }]");
+}
+
+#[test]
+fn password_and_acl_plugins_are_converted_like_their_keys() {
+    let passwords = "/usr/lib/mosquitto_password_file.so\nplugin_opt_password_file passwd";
+    let rules = "/usr/lib/mosquitto_acl_file.so\nplugin_opt_acl_file acl";
+    let import = |conf: &str| {
+        let acl = "user ann\ntopic write plant/#";
+        Imported::new(
+            "mosquitto",
+            &[("m.conf", conf), ("passwd", PASSWD), ("acl", acl)],
+        )
+    };
+    for conf in [
+        format!("listener 1883\nplugin {passwords}\nplugin {rules}"),
+        format!("global_plugin {passwords}\nglobal_plugin {rules}\nlistener 1883"),
+        format!("per_listener_settings true\nlistener 1883\nplugin {passwords}\nplugin {rules}"),
+        format!(
+            "plugin_load users {passwords}\nplugin_load rules {rules}\n\
+             listener 1883\nplugin_use users\nplugin_use rules"
+        ),
+    ] {
+        let imported = import(&conf);
+        assert!(!imported.notes.contains("plugin"), "{}", imported.notes);
+        imported.assert_has(
+            "listener = [{ auth = ['password'] }]
+            credential = [{}]
+            acl = [{ principals = ['user:ann'], publish = ['plant/#'] }, { publish = false }]",
+        );
+    }
+    import(&format!(
+        "listener 1883\npassword_file other\nplugin {passwords}"
+    ))
+    .assert_has("listener = false");
+}
+
+#[test]
+fn result_with_a_rule_for_each_of_many_users_passes_check() {
+    // Long topics exceed a mebibyte with fewer rules, which keeps the test quick.
+    let site = "s".repeat(600);
+    let rules = (0..2000).map(|user| format!("user {user}\ntopic write {site}/{user}\n"));
+    let acl = String::from_iter(rules);
+    let conf = "listener 1883\npassword_file passwd\nacl_file acl";
+    let files = [("m.conf", conf), ("passwd", PASSWD), ("acl", &acl)];
+    let imported = Imported::valid("mosquitto", &files);
+    assert_eq!(imported.config["acl"].as_array().unwrap().len(), 2001);
+}
+
+#[test]
+fn shovel_from_a_stream_gets_a_start_and_the_order_of_the_switch() {
+    let queue = r#""src-uri": "amqps://h", "src-queue""#;
+    for (keys, is_stream, start) in [
+        (format!(r#"{queue}: "events""#), true, "'next'"),
+        (format!(r#"{queue}: "jobs""#), false, "false"),
+        (
+            r#""src-uri": "amqps://h/other", "src-queue": "events""#.into(),
+            false,
+            "false",
+        ),
+        (
+            format!(r#"{queue}: "q", "src-queue-args": {{ "x-queue-type": "stream" }}"#),
+            true,
+            "'next'",
+        ),
+        (
+            format!(r#"{queue}: "q", "src-consumer-args": {{ "x-stream-offset": "first" }}"#),
+            true,
+            "false",
+        ),
+        (
+            r#""src-uri": "amqps://h", "src-protocol": "amqp10", "src-address": "/queues/events""#
+                .into(),
+            true,
+            "'next'",
+        ),
+    ] {
+        let definitions = format!(
+            r#"{{ "queues": [
+                {{ "name": "events", "vhost": "/", "arguments": {{ "x-queue-type": "stream" }} }},
+                {{ "name": "jobs", "vhost": "/", "arguments": {{}} }} ],
+            "parameters": [{{ "component": "shovel", "name": "s", "value":
+                {{ {keys}, "dest-uri": "amqps://archive", "dest-queue": "copy" }} }}] }}"#
+        );
+        let imported = Imported::valid("shovel", &[("d.json", definitions)]);
+        imported.assert_has(&format!("route = [{{ from.start = {start} }}]"));
+        let has_note = imported.notes.contains("start the gateway first");
+        assert_eq!(has_note, is_stream, "{keys}");
+    }
 }

@@ -363,10 +363,10 @@ fn id_of_a_dead_letter_route_is_taken_even_while_it_is_disabled() {
 }
 
 #[test]
-fn file_over_one_mebibyte_is_rejected() {
+fn file_over_16_mebibytes_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let input = input(folder.path().join("gateway.toml"));
-    for (bytes, expected) in [(1 << 20, &[][..]), ((1 << 20) + 1, &["E001"])] {
+    for (bytes, expected) in [(2 << 20, &[][..]), ((16 << 20) + 1, &["E001"])] {
         std::fs::write(
             &input.file,
             BASE.to_owned() + &"#".repeat(bytes - BASE.len()),

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use weida_engine::adapter::import::{ImportError, Note, Origin, Table};
 
+use super::plugins::AccessFiles;
 use crate::import::acl::Login;
 use crate::import::conf::{MosquittoConf, Scope};
 
@@ -48,16 +49,19 @@ impl ListenerAccess {
             notes.push(origin.note(format!("the listener of line {line} is left out: {reason}")));
             Ok(None)
         };
-        let unsupported = [
-            security.any(&["plugin", "auth_plugin"]),
-            conf.global.get("global_plugin"),
-            scope.any(&["plugin_use", "psk_hint", "mount_point", "tls_engine"]),
-            scope.enabled("use_subject_as_username")?,
-        ];
-        if let Some(setting) = unsupported.into_iter().flatten().next() {
-            let reason = format!("the gateway has no equivalent of `{}`", setting.key);
-            return leave_out(&setting.origin, &reason);
+        if let Some(setting) = scope.get("protocol").filter(|s| s.word() == "http_api") {
+            let reason = "the gateway has its own dashboard and HTTP API; see `[admin]`";
+            return leave_out(&setting.origin, reason);
         }
+        let unsupported = scope.any(&["psk_hint", "mount_point", "tls_engine"]);
+        let unsupported = unsupported.or(scope.enabled("use_subject_as_username")?);
+        let files = match (AccessFiles::find(conf, scope), unsupported) {
+            (Ok(files), None) => files,
+            (Err(setting), _) | (Ok(_), Some(setting)) => {
+                let reason = format!("the gateway has no equivalent of this `{}`", setting.key);
+                return leave_out(&setting.origin, &reason);
+            }
+        };
 
         let mut tls = Vec::new();
         let mut add_file = |new, old| {
@@ -82,7 +86,7 @@ impl ListenerAccess {
         let allow_anonymous = scope.flag("listener_allow_anonymous")?;
         let allow_anonymous = allow_anonymous.or(security.flag("allow_anonymous")?);
         let allow_anonymous = allow_anonymous.unwrap_or_else(|| conf.is_local_only());
-        let mut password_file = path(security, "password_file");
+        let mut password_file = files.passwords.map(|setting| conf.path(&setting.value));
         let mut logins = Vec::new();
         if let Some(setting) = scope.enabled("use_identity_as_username")? {
             if required.is_none() {
@@ -109,7 +113,7 @@ impl ListenerAccess {
             let message = "`tls_version` is not converted; the listener accepts TLS 1.2 and 1.3";
             notes.push(setting.origin.note(message));
         }
-        let file = security.get("acl_file");
+        let file = files.rules;
         let rules = RuleSource {
             file: file.map(|setting| (conf.path(&setting.value), setting.origin.clone())),
             id_is_user: id_is_user.is_some(),

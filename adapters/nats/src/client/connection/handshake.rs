@@ -15,7 +15,7 @@ use weida_net::{
 use super::{Connection, Event, MIN_READ};
 use crate::client::Broker;
 use crate::client::broker::Connect;
-use crate::client::login::{Login, warn_if_expiring};
+use crate::client::login::{Login, split_credentials, warn_if_expiring};
 use crate::client::notice::ServerNotice;
 use crate::client::reason;
 use crate::client::server_details::ServerDetails;
@@ -144,16 +144,6 @@ fn connect_options(broker: &Broker, nonce: &str, is_tls: bool) -> Result<Value, 
         }
     }
     Ok(options)
-}
-
-/// Returns the JWT and the seed of a credentials file: the lines after its two `BEGIN` markers.
-fn split_credentials(text: &str) -> Option<(&str, &str)> {
-    let mut lines = text.lines().map(str::trim);
-    let mut block = || {
-        lines.find(|line| line.starts_with("---") && line.contains("BEGIN"))?;
-        lines.next()
-    };
-    Some((block()?, block()?))
 }
 
 /// Classifies an error that the server sent instead of accepting the login.

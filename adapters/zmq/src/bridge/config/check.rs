@@ -226,7 +226,9 @@ impl TableChecker<'_> {
         let location = self.section.value("curve.allowed_keys_file");
         let bytes = files::read_if_available(path, &location, self.out)?;
         let mut keys = BTreeSet::new();
-        for (number, line) in (1..).zip(String::from_utf8_lossy(&bytes).lines().map(str::trim)) {
+        // A line with invalid bytes is a comment, or is reported as no key.
+        let (text, _) = files::text_file::decode_lossy(&bytes);
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             // `#` is also a character of Z85, so a comment needs the space.
             if line.is_empty() || line == "#" || line.starts_with("# ") {
                 continue;

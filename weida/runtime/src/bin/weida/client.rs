@@ -115,6 +115,8 @@ pub(crate) fn tls_config(dial: &DialArgs) -> Result<ClientTls, CliError> {
         // Read the file now, so that a missing file is not reported as a connection failure.
         Some(path) => {
             let pem = std::fs::read(path).map_err(|error| CliError::file("read", path, error))?;
+            let pem = weida_core::text_file::decode_pem(&pem);
+            let pem = pem.into_owned().into_bytes();
             // Check now, because a fingerprint in the address would otherwise mask an empty file.
             let mut anchors = CertificateDer::pem_slice_iter(&pem);
             if !matches!(anchors.next(), Some(Ok(_))) {
