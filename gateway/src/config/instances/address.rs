@@ -5,7 +5,7 @@ use weida_engine::adapter::{AnyAdapter, RoleKind};
 use weida_engine::config::{Diagnostics, Section, hints, nearest};
 use weida_engine::report;
 
-use super::protocol::usual_schemes;
+use super::protocol::{keeping_tls, usual_schemes};
 
 /// Reports a table that uses `host` or `port` instead of `url` or `bind`, or has no address at all,
 /// and suggests the address to write. Returns whether it reported an error.
@@ -76,6 +76,7 @@ fn suggest_url(section: &Section, adapters: &[AnyAdapter]) -> String {
     if scheme.is_none() && section.has("protocol") {
         scheme = schemes.first();
     }
+    let scheme = scheme.map(|&usual| keeping_tls(usual, section, adapters));
     let needs_port = scheme.is_some_and(|scheme| scheme.port.is_none());
     let scheme = scheme.map_or("SCHEME", |scheme| scheme.written);
     match port {
@@ -156,6 +157,7 @@ fn shared_scheme<'a>(addresses: &[&'a str], section: &Section, adapters: &[AnyAd
     if scheme.is_none() && section.text("protocol").is_some() {
         scheme = schemes.first();
     }
+    let scheme = scheme.map(|&usual| keeping_tls(usual, section, adapters));
     scheme.map_or("SCHEME", |scheme| scheme.written)
 }
 

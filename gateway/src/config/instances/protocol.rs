@@ -12,6 +12,39 @@ pub(super) fn usual_schemes(adapter: &AnyAdapter) -> &'static [UrlScheme] {
     adapter.setup.map(|setup| setup.schemes).unwrap_or_default()
 }
 
+/// Returns whether a scheme or protocol asks for TLS, as `SASL_SSL`, `mqtt+tls` and `tcps` do.
+fn names_tls(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let has_suffix = name.ends_with('s') && !matches!(&*name, "nats" | "ws");
+    has_suffix || name.contains("ssl") || name.contains("tls")
+}
+
+/// Returns whether a table asks for TLS, in the gateway's way or in that of a client library.
+fn wants_tls(section: &Section) -> bool {
+    let json = section.to_json();
+    let is_set = |key: &&str| json.get(key).is_some_and(|value| *value != false);
+    let urls = section.texts("url").into_iter();
+    let schemes = urls.filter_map(|url| Some(url.split_once("://")?.0));
+    let keys = ["protocol", "security_protocol", "security.protocol"];
+    let mut names = schemes.chain(keys.into_iter().filter_map(|key| section.text(key)));
+    ["tls", "ssl", "use_tls"].iter().any(is_set) || names.any(names_tls)
+}
+
+/// Returns the scheme to suggest in place of `usual`: its protocol's TLS scheme, if the table asks
+/// for TLS.
+pub(super) fn keeping_tls<'a>(
+    usual: &'static UrlScheme,
+    section: &Section,
+    adapters: impl IntoIterator<Item = &'a AnyAdapter>,
+) -> &'static UrlScheme {
+    if !wants_tls(section) {
+        return usual;
+    }
+    let families = adapters.into_iter().map(usual_schemes);
+    let mut siblings = families.filter(|family| family.contains(usual)).flatten();
+    siblings.find(|sibling| sibling.tls).unwrap_or(usual)
+}
+
 /// Selects the adapter by `protocol`, or else by the scheme of a broker's first URL.
 pub(super) fn select_adapter<'a>(
     section: &Section,
@@ -47,7 +80,10 @@ pub(super) fn select_adapter<'a>(
     } else {
         similar
     };
-    let help = format!("write {}", protocol_choices(&choices));
+    let mut help = format!("write {}", protocol_choices(&choices));
+    if role == RoleKind::Listener && names_tls(protocol) && !section.has("tls") {
+        help += "; for TLS, add a `tls` table";
+    }
     let message = format!("this build has no protocol {protocol:?}");
     out.error("E008", location, message, help);
     None
@@ -114,6 +150,7 @@ fn adapter_for_url<'a>(
         && let Some(scheme) = scheme
         && let Some((protocol, usual)) = protocol_named(scheme, brokers)
     {
+        let usual = keeping_tls(usual, section, brokers.iter().copied());
         report!(out, error "E044" at location, "`{scheme}` is a protocol, not a URL scheme";
             help: "start the URL with `{}://`, and add `protocol = {protocol:?}`", usual.written);
         return None;
@@ -124,6 +161,7 @@ fn adapter_for_url<'a>(
     if !has_login
         && let Some(authority) = url.rsplit("://").next()
         && let Some(usual) = scheme_for_port(authority, brokers)
+        && let usual = keeping_tls(usual, section, brokers.iter().copied())
         && scheme != Some(usual.written)
         && selected.is_none_or(|adapter| lacks_required_key(section, adapter))
     {
@@ -185,8 +223,11 @@ fn report_unknown_scheme(
 ) {
     let mut seen = HashSet::new();
     let schemes = brokers.iter().flat_map(|adapter| adapter.schemes).copied();
-    let schemes: Vec<&str> = schemes.filter(|scheme| seen.insert(*scheme)).collect();
+    let mut schemes: Vec<&str> = schemes.filter(|scheme| seen.insert(*scheme)).collect();
     let all = schemes.join("://`, `");
+    if scheme.is_some_and(names_tls) {
+        schemes.retain(|known| names_tls(known));
+    }
     let help = match scheme.and_then(|scheme| nearest(scheme, schemes)) {
         _ if scheme == Some("weida") => {
             "remove this `[[broker]]`, and write `weida = \"URL\"` in a route's `from` or `to`"

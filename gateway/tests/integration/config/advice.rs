@@ -509,6 +509,40 @@ fn addresses_joined_by_commas_become_a_list() {
 }
 
 #[test]
+fn suggested_address_keeps_tls() {
+    for (keys, suggested) in [
+        ("url = 'SASL_SSL://h:9092'", "kafkas://h:9092"),
+        ("url = 'SASL_PLAINTEXT://h:9092'", "kafka://h:9092"),
+        ("url = 'ssl://h:1883'", "mqtts://h:1883"),
+        ("url = 'AMQPS://h:5672'", "amqps://h:5672"),
+        ("url = 'nats+tls://h:4222'", "tls://h:4222"),
+        ("url = 'h:9092'\ntls = {}", "kafkas://h:9092"),
+        ("url = 'h:9092'\nssl = false", "kafka://h:9092"),
+        (
+            "url = 'a:9092,b:9092'\nsecurity.protocol = 'SSL'",
+            "kafkas://b:9092",
+        ),
+        ("host = 'h'\nport = 1883\ntls = true", "mqtts://h:1883"),
+        ("url = 'natss://h'", "a scheme of this build"),
+    ] {
+        let found = diagnostics(check(&format!("[[broker]]\nname = 'b'\n{keys}")));
+        let is_suggested = found.iter().any(|entry| entry.help.contains(suggested));
+        assert!(is_suggested, "{}", found.to_text(false));
+    }
+}
+
+#[test]
+fn months_are_refused_with_the_unit_for_minutes() {
+    let route = "[[broker]]\nname = 'b'\nurl = 'http://h'\n[[route]]\nname = 'r'\n\
+                 from.every = '5M'\nto = { broker = 'b', path = '/' }";
+    let found = diagnostics(check(route)).to_text(false);
+    assert!(
+        found.contains("months") && found.contains("\"5m\""),
+        "{found}"
+    );
+}
+
+#[test]
 fn unsupported_scheme_is_called_that() {
     for keys in [
         "url = 'redis://h'",
