@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-/// The files and line labels of the memory limits in cgroup v1. On AWS Fargate, the limit belongs to a
-/// group that the container cannot see, and shows only as `hierarchical_memory_limit`.
+/// The files and line labels of the memory limits in cgroup v1. On AWS Fargate, the limit belongs
+/// to a group that the container cannot see, and shows only as `hierarchical_memory_limit`.
 const V1_LIMITS: [(&str, &str); 2] = [
     ("memory.limit_in_bytes", ""),
     ("memory.stat", "hierarchical_memory_limit "),

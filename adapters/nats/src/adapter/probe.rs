@@ -267,7 +267,8 @@ impl ServerChecker {
             if let Some(other) = names.unwrap_or_default()["streams"][0].as_str() {
                 return check_failure(
                     format!(
-                        "stream `{name}` cannot be created, because stream `{other}` has subjects of {subject:?}"
+                        "stream `{name}` cannot be created, because stream `{other}` has subjects of \
+                         {subject:?}"
                     ),
                     "change `stream_subjects`, or read that stream".to_owned(),
                 );
@@ -285,8 +286,8 @@ impl ServerChecker {
         ))
     }
 
-    /// Checks that the stream has a usable consumer for the route, or admits a new one. It passes if
-    /// the user may not list the consumers.
+    /// Checks that the stream has a usable consumer for the route, or admits a new one. It passes
+    /// if the user may not list the consumers.
     async fn check_stream_consumers(
         &self,
         spec: &ConsumerSpec,

@@ -152,9 +152,10 @@ pub(crate) async fn classic_type_accepts_a_queue_that_was_declared_without_it(
 
 /// Needs RabbitMQ 4, in which a virtual host has a default queue type.
 pub(crate) async fn classic_type_overrides_the_default_of_the_virtual_host(rabbit: &Rabbit) {
-    let create = "rabbit_vhost:add(<<\"qq\">>, #{default_queue_type => <<\"quorum\">>}, <<\"test\">>), \
-                  rabbit_auth_backend_internal:set_permissions(<<\"guest\">>, <<\"qq\">>, \
-                  <<\".*\">>, <<\".*\">>, <<\".*\">>, <<\"test\">>).";
+    let create = r#"
+        rabbit_vhost:add(<<"qq">>, #{default_queue_type => <<"quorum">>}, <<"test">>),
+        rabbit_auth_backend_internal:set_permissions(
+            <<"guest">>, <<"qq">>, <<".*">>, <<".*">>, <<".*">>, <<"test">>)."#;
     rabbit.ctl(&["eval", create]).await;
     let route_table = MemoryRouteTable::new();
     route_table.add_ingress("in", Outcome::Receipt);

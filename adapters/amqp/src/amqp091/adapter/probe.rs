@@ -153,8 +153,8 @@ fn explain(
         ClientError::Exception { code: 405, .. } => Ok(format!(
             "{object} exists, and is exclusive to another connection"
         )),
-        // Since RabbitMQ 4.2.6, a passive declaration needs a permission on the queue. Publishing to
-        // it needs one on the default exchange only.
+        // Since RabbitMQ 4.2.6, a passive declaration needs a permission on the queue. Publishing
+        // to it needs one on the default exchange only.
         ClientError::Exception { code: 403, .. } if uses_default_exchange => Ok(format!(
             "not tried: {object}, because the login has no permission on it"
         )),

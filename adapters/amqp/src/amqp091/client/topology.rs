@@ -212,7 +212,8 @@ impl Topology {
         }
     }
 
-    /// Stops naming the type of classic queues if that has caused `error`, and returns whether it has.
+    /// Stops naming the type of classic queues if that has caused `error`, and returns whether it
+    /// has.
     ///
     /// RabbitMQ 3.10 refuses the argument for a classic queue that was declared without it.
     pub(crate) fn omit_refused_type(&mut self, error: &ClientError) -> bool {
@@ -486,8 +487,8 @@ impl Declarations {
         result.map(drop)
     }
 
-    /// Declares everything but the queues that are used as they are, and returns the name of the first
-    /// queue.
+    /// Declares everything but the queues that are used as they are, and returns the name of the
+    /// first queue.
     async fn declare(&self, channel: &Channel) -> Result<Option<Box<str>>, ClientError> {
         for exchange in &self.exchanges {
             channel

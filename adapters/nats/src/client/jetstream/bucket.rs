@@ -27,8 +27,8 @@ impl<'a> MirrorOrigin<'a> {
     }
 }
 
-/// Returns what precedes a key in the subjects that `bucket` stores, with its final dot. `config` is
-/// the configuration of the bucket's stream, or null if that is unknown.
+/// Returns what precedes a key in the subjects that `bucket` stores, with its final dot. `config`
+/// is the configuration of the bucket's stream, or null if that is unknown.
 pub(crate) fn stored_key_prefix(bucket: &str, config: &Value) -> String {
     // Since nats-server 2.10, a mirror can rename the subjects that it copies.
     let renamed = config["mirror"]["subject_transforms"][0]["dest"].as_str();

@@ -96,8 +96,8 @@ impl ConsumerSpec {
         }
     }
 
-    /// Returns whether the consumer `name` with this configuration is not the route's, and reads some
-    /// of its subjects.
+    /// Returns whether the consumer `name` with this configuration is not the route's, and reads
+    /// some of its subjects.
     pub(crate) fn competes_with(&self, name: &str, config: &Value) -> bool {
         let others = filter_subjects(config);
         let is_read = |filter: &Subject| others.iter().any(|other| overlap(other, filter.as_str()));
@@ -182,7 +182,8 @@ pub(crate) struct BoundConsumer {
 }
 
 impl BoundConsumer {
-    /// Returns the options for pull requests of up to `batch` messages, within the consumer's limits.
+    /// Returns the options for pull requests of up to `batch` messages, within the consumer's
+    /// limits.
     pub(crate) fn pull_options(&self, batch: u32) -> PullOptions {
         let mut options = PullOptions::new(batch.min(self.max_batch));
         options.expires = options.expires.min(self.max_expires);

@@ -62,7 +62,8 @@ impl MessageEncoder {
         if matches!(self.target, Target::Get { .. }) {
             return self.key_prefix.clone_from(&self.stored_prefix);
         }
-        // A mirror accepts no writes in nats-server 2.9 to 2.15, so clients send them to its origin.
+        // A mirror accepts no writes in nats-server 2.9 to 2.15, so clients send them to its
+        // origin.
         let origin = MirrorOrigin::of(config);
         let bucket = origin.as_ref().map_or(&**bucket, MirrorOrigin::bucket);
         let api = origin.and_then(|origin| origin.api_prefix);

@@ -1,7 +1,7 @@
 //! Keeps a route's messages out of streams other than its own.
 //!
-//! `Nats-Expected-Stream` cannot do that. nats-server 2.9 to 2.15 stores the header and passes it on,
-//! so a stream behind `republish` refuses the message, and before 2.11.5 a mirror stops at it.
+//! `Nats-Expected-Stream` cannot do that. nats-server 2.9 to 2.15 stores the header and passes it
+//! on, so a stream behind `republish` refuses the message, and before 2.11.5 a mirror stops at it.
 //!
 //! A subject that the route's stream does not list is therefore looked up. If no stream has it, the
 //! message is still published, because the server may map or import the subject into the stream.
@@ -123,7 +123,10 @@ impl SubjectOwners {
 
     /// Handles a response to the inbox, if it belongs to a lookup.
     pub(super) fn on_response(&mut self, token: u64, payload: &[u8]) {
-        let is_answered = |lookup: &&mut Lookup| matches!(lookup, Lookup::Pending { token: other, .. } if *other == token);
+        let is_answered = |lookup: &&mut Lookup| match lookup {
+            Lookup::Pending { token: other, .. } => *other == token,
+            Lookup::Done { .. } => false,
+        };
         let Some(lookup) = self.lookups.values_mut().find(is_answered) else {
             return;
         };

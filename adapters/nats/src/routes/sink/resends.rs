@@ -1,9 +1,10 @@
 //! Keeps a stream's deduplication from leaving an old message as the last of its key.
 //!
 //! nats-server 2.9 to 2.15 can drop one publish without a response and store the next, as when a
-//! stream's leader changes. The route then sends both again. The stream stores the first, and discards
-//! the second as a duplicate. Its acknowledgement has the sequence of the stored copy, which shows that
-//! this copy now precedes an older message. The second is then sent once more under another ID.
+//! stream's leader changes. The route then sends both again. The stream stores the first, and
+//! discards the second as a duplicate. Its acknowledgement has the sequence of the stored copy,
+//! which shows that this copy now precedes an older message. The second is then sent once more
+//! under another ID.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -56,8 +57,8 @@ impl Resends {
         self.keys.get(&key)?.salts.get(&message).copied()
     }
 
-    /// Records an acknowledgement, and returns whether its message has to be sent again. `is_oldest`
-    /// says whether all earlier publishes have their outcomes.
+    /// Records an acknowledgement, and returns whether its message has to be sent again.
+    /// `is_oldest` says whether all earlier publishes have their outcomes.
     pub(super) fn on_ack(
         &mut self,
         key: u64,

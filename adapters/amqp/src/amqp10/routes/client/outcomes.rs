@@ -139,8 +139,8 @@ pub(super) fn not_accepted(
     }
 }
 
-/// Returns whether RabbitMQ has rejected a message because its queue is down. RabbitMQ 4.3 reports that
-/// as `precondition-failed`. The other cause of that condition is an invalid address in `to`.
+/// Returns whether RabbitMQ has rejected a message because its queue is down. RabbitMQ 4.3 reports
+/// that as `precondition-failed`. The other cause of that condition is an invalid address in `to`.
 fn is_queue_down(error: &ErrorBody) -> bool {
     let description = error.description.as_deref().unwrap_or_default();
     error.is(Condition::PreconditionFailed) && !description.contains("'to'")

@@ -11,8 +11,8 @@
 //! in order, after those at the sink have finished. Another consumer can then continue without
 //! overtaking them. The link also recalls messages whose locks would expire before their turn.
 //!
-//! At a RabbitMQ queue, recalled messages return with the end of the session instead. A quorum queue
-//! without a delivery limit puts a released message at its back, as RabbitMQ 4.2 does.
+//! At a RabbitMQ queue, recalled messages return with the end of the session instead. A quorum
+//! queue without a delivery limit puts a released message at its back, as RabbitMQ 4.2 does.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -186,7 +186,8 @@ impl<'a> ReceivingLink<'a> {
             let is_consuming = self.state == ReceiveState::Consuming;
             if is_idle && self.stream.is_some() || is_consuming && self.position.check_time(now) {
                 connection.machine().detach(self.link, None);
-                // RabbitMQ 4 requeues the messages at the detach, and RabbitMQ 3 only with the session.
+                // RabbitMQ 4 requeues the messages at the detach, and RabbitMQ 3 only with the
+                // session.
                 if self.returns_with_session() {
                     connection.restart_session().await?;
                 }
