@@ -10,6 +10,13 @@ SELECT json_build_object(
   'has_triggers', EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgtype & 7 = 7),
   'has_row_security', row_security_active(c.oid),
   'has_policies', EXISTS (SELECT FROM pg_policy WHERE polrelid = c.oid AND polcmd IN ('a', '*')),
+  'hides_overwrites', c.relkind = 'r' AND NOT (c.relhassubclass OR c.relispartition OR c.relhasrules)
+    AND NOT row_security_active(c.oid) AND c.relchecks = 0
+    -- Foreign keys have triggers too.
+    AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid)
+    AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid
+      AND (indexprs IS NOT NULL OR indpred IS NOT NULL))
+    AND NOT EXISTS (SELECT FROM pg_publication),
   'ancestors', ARRAY(
     WITH RECURSIVE up(id) AS (
       SELECT c.oid UNION SELECT inhparent FROM pg_inherits JOIN up ON inhrelid = id)
@@ -26,6 +33,13 @@ SELECT json_build_object(
         ELSE (SELECT proname FROM pg_proc WHERE oid = coalesce(e.typoutput, b.typoutput)) END,
       'is_array', e.oid IS NOT NULL,
       'is_required', attnotnull,
+      'safe_bytes', CASE
+        WHEN t.typtype = 'd' OR e.typtype = 'd' THEN 0
+        WHEN attlen < 0 AND EXISTS (
+          SELECT FROM pg_index WHERE indrelid = c.oid AND attnum = ANY (indkey)) THEN 0
+        WHEN atttypmod < 0 OR b.typcategory IN ('N', 'D', 'T') THEN NULL
+        WHEN b.typcategory = 'S' THEN greatest(atttypmod - 4, 0)
+        ELSE 0 END,
       'has_default', atthasdef OR attidentity <> '' OR t.typdefault IS NOT NULL OR c.relkind = 'v',
       'default', (
         -- With the table as its argument, this function would wait for a lock on it.

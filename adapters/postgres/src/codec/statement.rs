@@ -3,9 +3,9 @@
 //! A statement has one parameter per column, which is an array with the text of each row's value.
 //! Neighbouring rows share a statement if that has the same result as writing them one by one.
 
-use std::collections::HashSet;
 use std::iter::zip;
 
+use super::merge::MergedRows;
 use super::row::Row;
 use super::table::{Column, Index, Table, TypeKind, quote, quote_all};
 
@@ -14,13 +14,15 @@ use super::table::{Column, Index, Table, TypeKind, quote, quote_all};
 pub(crate) struct Statement<'a> {
     pub(crate) sql: String,
     pub(crate) parameters: Vec<Vec<Option<&'a str>>>,
-    /// The position in the table of each parameter's column.
+    /// The positions in the table of the columns that the statement writes.
     pub(crate) positions: Vec<usize>,
+    /// The number of messages that it writes.
     pub(crate) rows: usize,
     /// Whether the statement skips the rows whose key exists.
     pub(crate) skips_duplicates: bool,
-    /// Whether the statement has a copy of a column's default, which a migration could outdate.
-    pub(crate) repeats_defaults: bool,
+    /// Whether the statement has a copy of a column's default, or has merged rows. A migration could
+    /// make either wrong without an error.
+    pub(crate) trusts_catalogue: bool,
 }
 
 /// How the rows of one statement use a column.
@@ -107,13 +109,12 @@ pub(crate) fn statements<'a>(
 ) -> Vec<Statement<'a>> {
     let key = Vec::from_iter(key.iter().map(|name| table.column_name(name)));
     let key_positions = Vec::from_iter(key.iter().filter_map(|name| table.position(name)));
-    let key_of = |row: &'a Row| Vec::from_iter(key_positions.iter().map(|at| row.value(*at)));
     let absence = |column| Absence::of(column, table, !key.is_empty());
     let absences = Vec::from_iter(table.columns.iter().map(absence));
     let mut statements = Vec::new();
     let mut rest = rows;
     while !rest.is_empty() {
-        let mut keys = HashSet::new();
+        let mut merged = (!key.is_empty()).then(|| MergedRows::new(table, &key_positions));
         let mut usages = vec![Usage::default(); absences.len()];
         let mut next = usages.clone();
         let mut count = 0;
@@ -122,8 +123,7 @@ pub(crate) fn statements<'a>(
                 next[position] = usage.with(row, position);
             }
             let fits = zip(&absences, &next).all(|(absence, usage)| absence.allows(*usage));
-            // A statement cannot change a row twice.
-            if !fits || !(key.is_empty() || keys.insert(key_of(row))) {
+            if !fits || merged.as_mut().is_some_and(|merged| !merged.add(row)) {
                 break;
             }
             std::mem::swap(&mut usages, &mut next);
@@ -135,7 +135,10 @@ pub(crate) fn statements<'a>(
             column: &table.columns[position],
             is_optional: usages[position].is_absent && absences[position] == Absence::IsReplaced,
         }));
-        let values_of = |position| Vec::from_iter(run.iter().map(|row| row.value(position)));
+        let values_of = |position| match &merged {
+            Some(merged) => merged.values(position),
+            None => Vec::from_iter(run.iter().map(|row| row.value(position))),
+        };
         let (sql, skips_duplicates) = if key.is_empty() {
             insert(table, &targets, run[0])
         } else {
@@ -147,11 +150,37 @@ pub(crate) fn statements<'a>(
             positions: positions.collect(),
             rows: run.len(),
             skips_duplicates,
-            repeats_defaults: targets.iter().any(|target| target.default().is_some()),
+            trusts_catalogue: targets.iter().any(|target| target.default().is_some())
+                || merged
+                    .as_ref()
+                    .is_some_and(|merged| merged.rows() < run.len()),
         });
+        statements.extend(merged.and_then(cast_overwritten));
         rest = later;
     }
     statements
+}
+
+/// Returns the statement that fails if a value that was merged away does not fit its column.
+fn cast_overwritten<'a>(merged: MergedRows<'a, '_>) -> Option<Statement<'a>> {
+    let mut casts = Vec::new();
+    let mut parameters = Vec::new();
+    for (column, values) in merged.into_overwritten() {
+        parameters.push(values);
+        let values = unnest(column, parameters.len());
+        let type_name = &column.stored_type;
+        casts.push(format!(
+            "(SELECT count(c::{type_name}) FROM (SELECT {values}) v(c))"
+        ));
+    }
+    (!casts.is_empty()).then(|| Statement {
+        sql: format!("SELECT {}", casts.join(",")),
+        parameters,
+        positions: Vec::new(),
+        rows: 0,
+        skips_duplicates: false,
+        trusts_catalogue: false,
+    })
 }
 
 /// Inserts rows that fill the same indexes as `first`. Also returns whether it skips duplicates.

@@ -34,6 +34,8 @@ pub(crate) struct Table {
     pub(crate) has_row_security: bool,
     /// Whether a policy of row-level security applies to inserts.
     pub(crate) has_policies: bool,
+    /// Whether no trigger, rule, policy, check, index expression or publication sees a row's values.
+    pub(crate) hides_overwrites: bool,
     /// The IDs of this table, and of all tables that it is a partition or a child of.
     pub(crate) ancestors: Vec<u32>,
     pub(crate) columns: Vec<Column>,
@@ -57,6 +59,9 @@ pub(crate) struct Column {
     pub(crate) kind: TypeKind,
     pub(crate) is_array: bool,
     pub(crate) is_required: bool,
+    /// The length up to which the column takes each value that can be cast to `stored_type`. `None`
+    /// is any length. It is 0 if only a write shows that, as for a domain or indexed text.
+    pub(crate) safe_bytes: Option<usize>,
     pub(crate) has_default: bool,
     /// The default in SQL, unless it comes from a domain, an identity or a view.
     pub(crate) default: Option<String>,

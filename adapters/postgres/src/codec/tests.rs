@@ -280,6 +280,35 @@ fn rows_share_a_statement_unless_that_changes_the_result() {
 }
 
 #[test]
+fn rows_of_one_key_are_merged_unless_the_table_could_tell() {
+    let payloads = [
+        r#"{"a": 1, "b": 1}"#,
+        r#"{"a": 2, "b": 2}"#,
+        r#"{"a": 1, "b": 33}"#,
+        r#"{"a": 1, "b": 4}"#,
+    ];
+    let rows = payloads.map(|payload| row(payload, &[]).unwrap());
+    let parameters = |change: fn(&mut Table)| {
+        let mut table = table(&["a"]);
+        table.columns.truncate(3);
+        table.hides_overwrites = true;
+        change(&mut table);
+        let statements = statements(&rows.each_ref(), &table, &["a".to_owned()]);
+        let last = statements
+            .iter()
+            .flat_map(|statement| statement.parameters.last());
+        Vec::from_iter(
+            last.map(|values| Vec::from_iter(values.iter().flatten().copied()).join(",")),
+        )
+    };
+    assert_eq!(parameters(|_| {}), ["4,2", "1,33"]);
+    let short = parameters(|table| table.columns[2].safe_bytes = Some(1));
+    assert_eq!(short, ["33,2", "1", "4"]);
+    let watched = parameters(|table| table.hides_overwrites = false);
+    assert_eq!(watched, ["1,2", "33", "4"]);
+}
+
+#[test]
 fn conflicts_are_skipped_only_in_indexes_that_the_row_fills() {
     let row = row(r#"{"a": 1, "b": 2}"#, &[]).unwrap();
     for (indexed, expected) in [

@@ -372,3 +372,47 @@ async fn stamp_of_the_writer_of_a_path_is_not_compared() {
     expect_count(&gateway, "t", "duplicates_suppressed", 1).await;
     expect_count(&gateway, "t", "dead_lettered", 1).await;
 }
+
+#[tokio::test]
+async fn merged_rows_give_the_table_and_the_dead_letters_of_single_ones() {
+    let columns =
+        "(k int PRIMARY KEY, a smallint NOT NULL, b varchar(3), c numeric(3,1) DEFAULT 9)";
+    let db = Postgres::start(&format!(
+        "CREATE TABLE merged {columns}; CREATE TABLE watched {columns};
+         CREATE TABLE seen (k int); CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+         AS 'BEGIN INSERT INTO seen VALUES (NEW.k); RETURN NEW; END';
+         CREATE TRIGGER note AFTER INSERT OR UPDATE ON watched FOR EACH ROW EXECUTE FUNCTION note()"
+    ))
+    .await;
+    let tables = ["merged", "watched"];
+    let keys = tables.map(|name| (name, "to.key = 'k'"));
+    let gateway = routes(db.address, &keys).start().await;
+    // Each of these fails, and the next message of its key would overwrite the cause.
+    let unfit = [
+        r#"{"k": 0, "a": 70000, "c": 1}"#,
+        r#"{"k": 1, "a": null, "c": 2}"#,
+        r#"{"k": 2, "b": "long", "c": 3}"#,
+        r#"{"k": 3, "b": "x", "c": 100}"#,
+    ];
+    let mut payloads = Vec::new();
+    for (key, payload) in unfit.into_iter().enumerate() {
+        payloads.extend((0..24).map(|n| match n % 3 {
+            0 => format!(r#"{{"k": {}, "a": {n}}}"#, n / 3 % 4),
+            1 => format!(r#"{{"k": {}, "a": {n}, "b": "{n}"}}"#, n / 3 % 4),
+            _ => format!(r#"{{"k": {}, "c": {n}}}"#, n / 3 % 4),
+        }));
+        payloads.push(payload.to_owned());
+        payloads.push(format!(r#"{{"k": {key}, "a": 1, "b": "y", "c": 1}}"#));
+    }
+    let stored = (payloads.len() - unfit.len()) as u64;
+    for table in tables {
+        send(gateway.mqtt_port, table, &payloads).await;
+        expect_count(&gateway, table, "dead_lettered", unfit.len() as u64).await;
+        expect_count(&gateway, table, "delivered", stored).await;
+    }
+    let expected = db.sql("TABLE watched ORDER BY k").await;
+    assert_eq!(db.sql("TABLE merged ORDER BY k").await, expected);
+    // A row that shows an earlier one to be at fault is written twice.
+    let has_seen_all = format!("SELECT count(*) >= {stored} FROM seen");
+    assert_eq!(db.sql(&has_seen_all).await, ["t"]);
+}

@@ -356,12 +356,12 @@ impl Writer {
         }
         let rows = Vec::from_iter(batch.iter().map(|(_, row)| row));
         let statements = statements(&rows, &table, &self.config.key);
-        // A migration may have changed a default since the catalogue was read.
+        // A migration may have changed a default or added a trigger since the catalogue was read.
         if self.recheck_at <= Instant::now()
             && batch.last().map(|(delivery, _)| delivery.id) > self.refreshed_after
             && statements
                 .iter()
-                .any(|statement| statement.repeats_defaults)
+                .any(|statement| statement.trusts_catalogue)
         {
             self.refresh_at = Instant::now();
             self.outbox.put_back(batch);
