@@ -3,13 +3,21 @@
 use std::sync::Arc;
 
 use cel::common::value::Val;
+use data_encoding::BASE64_NOPAD;
+use sha2::{Digest as _, Sha256};
 
 use crate::document::{self, Projection};
 use crate::error::EvalProblem;
 
+const DIGEST_BYTES: usize = 9;
+
 /// The value of the variable `lookup`. Cloning is cheap.
 #[derive(Debug, Clone)]
-pub struct Lookup(pub(crate) Arc<dyn Val>);
+pub struct Lookup {
+    pub(crate) value: Arc<dyn Val>,
+    /// Tells these tables from others, also after a restart.
+    pub(crate) digest: String,
+}
 
 impl Lookup {
     /// Converts a JSON value.
@@ -17,13 +25,16 @@ impl Lookup {
     /// # Errors
     /// Fails if the value exceeds the limits of a payload.
     pub fn new(value: &serde_json::Value) -> Result<Self, EvalProblem> {
-        let value = document::json(value.to_string().as_bytes(), &Projection::Whole)?;
-        Ok(Self(value.into()))
+        let text = value.to_string();
+        Ok(Self {
+            value: document::json(text.as_bytes(), &Projection::Whole)?.into(),
+            digest: BASE64_NOPAD.encode(&Sha256::digest(&text)[..DIGEST_BYTES]),
+        })
     }
 }
 
 impl PartialEq for Lookup {
     fn eq(&self, other: &Self) -> bool {
-        self.0.equals(&*other.0)
+        self.value.equals(&*other.value)
     }
 }

@@ -8,7 +8,8 @@ use cel::common::value::Val;
 use weida_engine::adapter::Deletions;
 use weida_engine::message::fields;
 use weida_engine::{
-    ColumnEvaluator, ColumnValue, Envelope, Headers, HeadersError, NameEvaluator, NameRejected,
+    ColumnEvaluator, ColumnValue, DropCause, Envelope, Headers, HeadersError, NameEvaluator,
+    NameRejected, Original,
 };
 
 pub use self::arrival::ArrivalStamps;
@@ -20,6 +21,9 @@ use crate::{Expression, Lookup, MessageType, output};
 
 /// The entry of [`Envelope::name_values`] that marks the parts of a message that `when` excludes.
 const EXCLUDED_PART: &str = "@excluded-part";
+
+/// The entry of [`Envelope::name_values`] with the digest of the lookup tables that they came from.
+const TABLES: &str = "@tables";
 
 const DELETION_IS_FILTERED: &str = "the route needs a payload, and a deletion has none";
 
@@ -68,6 +72,8 @@ pub struct Pipeline {
     field_names: Vec<&'static str>,
     /// The expressions in names that show the value of `on_change`.
     value_placeholders: Vec<Expression>,
+    /// The digest of the lookup tables, if the destination's name depends on them.
+    name_tables: Option<String>,
 }
 
 /// The result of a route's expressions.
@@ -152,6 +158,11 @@ impl Pipeline {
         };
         let names = destination.iter().chain(ordering_key);
         let value_placeholders = Vec::from_iter(names.filter(shows_value).cloned());
+        let reads_tables = |name: &Expression| name.fields_of("lookup").is_some();
+        let name_tables = match &expressions.lookup {
+            Some(lookup) if destination.iter().any(reads_tables) => Some(lookup.digest.clone()),
+            Some(_) | None => None,
+        };
         let essence = content_type.and_then(|text| text.split(';').next());
         let essence = essence.unwrap_or_default().trim().to_ascii_lowercase();
         Some(Self {
@@ -162,6 +173,7 @@ impl Pipeline {
             reads,
             field_names,
             value_placeholders,
+            name_tables,
         })
     }
 
@@ -313,6 +325,10 @@ impl Pipeline {
                 "a deletion has no payload to build the destination name from",
             ));
         }
+        if let Some(digest) = &self.name_tables {
+            // Without the entry, the sink computes the same values again.
+            let _: Result<(), HeadersError> = changes.name_values.push(TABLES, digest);
+        }
         changes.lacks_ordering_key =
             !run.name_values("ordering_key", ordering_key, &mut changes.name_values)?;
         if changes.lacks_ordering_key && !is_applied {
@@ -445,13 +461,34 @@ impl Pipeline {
 }
 
 impl NameEvaluator for Pipeline {
+    fn is_outdated(&self, values: &Headers) -> bool {
+        let digest = self.name_tables.as_deref();
+        digest.is_some() && values.get(TABLES) != digest
+    }
+
     fn evaluate(&self, envelope: &Envelope) -> Result<Headers, NameRejected> {
+        let destination = &self.expressions.destination;
+        let mut values = Headers::new();
+        if envelope.original == Original::Unavailable {
+            values = envelope.name_values.clone();
+            let is_missing = |name: &&Expression| values.get(name.as_str()).is_none();
+            // The transformed payload may have a field of the same name with another meaning.
+            if let Some(name) = destination.iter().find(is_missing)
+                && self.transforms()
+            {
+                let name = shorten(name.as_str());
+                return Err(NameRejected {
+                    cause: DropCause::BadName,
+                    reason: format!("`{name}` in `to` needs the message before its `transform`"),
+                });
+            }
+        }
+        let original = envelope.clone().into_original();
         let mut run = Run {
             is_deletion: false,
-            ..self.run(envelope, None)
+            ..self.run(&original, None)
         };
-        let mut values = envelope.name_values.clone();
-        run.name_values("to", &self.expressions.destination, &mut values)?;
+        run.name_values("to", destination, &mut values)?;
         Ok(values)
     }
 }

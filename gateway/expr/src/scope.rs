@@ -315,7 +315,7 @@ impl VariableResolver for Resolver<'_, '_> {
             "headers" => CowVal::Borrowed(scope.headers.get_or_init(|| scope.headers())),
             "content_type" => text(envelope.content_type.as_deref().unwrap_or_default()),
             "principal" => CowVal::owned(CelString::from(scope.principal())),
-            "lookup" => CowVal::Borrowed(&*scope.lookup?.0),
+            "lookup" => CowVal::Borrowed(&*scope.lookup?.value),
             "received_at" => CowVal::owned(time::from_nanos(scope.arrival_nanos())),
             _ => {
                 let index: usize = name.strip_prefix('@')?.parse().ok()?;

@@ -67,8 +67,6 @@ pub struct RouteRules {
     later_claim_readers: Vec<Arc<Pipeline>>,
     /// Whether the route can replace a part of a message, whose original it must then keep.
     changes_messages: bool,
-    /// Whether the route has `reply.transform`, which reads that original.
-    transforms_replies: bool,
 }
 
 impl RouteRules {
@@ -116,7 +114,6 @@ impl RouteRules {
             reads_path: config.source.own_path.is_some(),
             sends_requests: config.route.is_request || config.request_spec.is_some(),
             reports: config.settings.report.is_some(),
-            transforms_replies: config.reply_transform.is_some(),
             reads_query,
             forwards_query: later_readers("query").next().is_some(),
             later_claim_readers: later_readers("claims").collect(),
@@ -291,13 +288,7 @@ impl RouteRules {
         }
         if (self.changes_messages || self.has_forbidden_reply_address(envelope)) && !is_final {
             let changes = changes.unwrap_or_default();
-            // Such a message never becomes a dead letter, unless a reader of the path keeps it.
-            if envelope.is_best_effort() && !self.transforms_replies && !self.writes_path {
-                envelope.original = Original::Unavailable;
-                self.apply_changes(changes, envelope)?;
-            } else {
-                envelope.change(|envelope| self.apply_changes(changes, envelope))?;
-            }
+            envelope.change(|envelope| self.apply_changes(changes, envelope))?;
             // The route may have set that header itself.
             envelope.read_expiry_header(now);
         }

@@ -51,8 +51,10 @@ pub struct Route {
     /// The template for a message's name at the destination.
     pub topic: Template,
     /// Computes the expressions in `topic` and in the sink's text templates, if there are any, for
-    /// a message that lacks their values.
+    /// a message that has waited through an edit of the route.
     pub name_evaluator: Option<Arc<dyn NameEvaluator>>,
+    /// The route's `headers.set`, which those templates read in preference to a sender's headers.
+    pub set_headers: Headers,
     /// Reads the outcomes of messages from the destination's response, if the sink has an
     /// [expression](crate::adapter::SinkCaps::outcome_expression) for that.
     pub response_evaluator: Option<Arc<dyn ResponseEvaluator>>,
@@ -83,9 +85,12 @@ pub struct Route {
 }
 
 /// Computes the expressions in a route's name template for a message that entered the route before
-/// the template had them.
+/// its last edit.
 pub trait NameEvaluator: DynEq + Send + Sync + fmt::Debug {
-    /// Returns the value of every expression, by its text. Values that the message has are kept.
+    /// Returns whether a message's name values come from other lookup tables than the route has now.
+    fn is_outdated(&self, values: &Headers) -> bool;
+
+    /// Returns the value of every expression for the message as it arrived, by its text.
     ///
     /// # Errors
     /// Fails if an expression has no value for this message.
@@ -179,6 +184,7 @@ impl Route {
             filters: vec!["#".to_owned()],
             topic,
             name_evaluator: None,
+            set_headers: Headers::new(),
             response_evaluator: None,
             column_evaluator: None,
             arrival_columns: Vec::new(),
@@ -265,7 +271,8 @@ impl Route {
         let template = &self.topic;
         let values = self.values_for(template, envelope)?;
         let name = self.with_captures(envelope, |captures| {
-            let name = template.render_unbounded(&captures.values(&values).for_destination())?;
+            let inputs = self.as_arrived(captures, envelope, &values);
+            let name = template.render_unbounded(&inputs.for_destination())?;
             let checked = reserved.check(&name, || template.literal_prefix(captures));
             Ok(checked.map(|()| name))
         });
@@ -290,9 +297,23 @@ impl Route {
     ) -> Result<String, NameRejected> {
         let values = self.values_for(template, envelope)?;
         self.with_captures(envelope, |captures| {
-            template.render(&captures.values(&values))
+            template.render(&self.as_arrived(captures, envelope, &values))
         })
         .map_err(|error| NameRejected::unrendered(template, error))
+    }
+
+    /// Returns what the destination's templates read. It does not depend on the changes that an
+    /// earlier configuration has made to the message.
+    fn as_arrived<'a>(
+        &'a self,
+        captures: &Captures<'a>,
+        envelope: &'a Envelope,
+        values: &'a Headers,
+    ) -> Captures<'a> {
+        captures
+            .headers(envelope.original_headers())
+            .set_headers(&self.set_headers)
+            .values(values)
     }
 
     /// Returns the values of the expressions in one of the destination's templates.
@@ -301,13 +322,15 @@ impl Route {
         template: &Template,
         envelope: &'a Envelope,
     ) -> Result<Cow<'a, Headers>, NameRejected> {
-        let lacks_value = |text| envelope.name_values.get(text).is_none();
-        match &self.name_evaluator {
-            Some(evaluator) if template.expressions().any(lacks_value) => {
-                evaluator.evaluate(envelope).map(Cow::Owned)
-            }
-            _ => Ok(Cow::Borrowed(&envelope.name_values)),
+        let values = &envelope.name_values;
+        let Some(evaluator) = &self.name_evaluator else {
+            return Ok(Cow::Borrowed(values));
+        };
+        let is_stale = |text| values.get(text).is_none() || evaluator.is_outdated(values);
+        if template.expressions().any(is_stale) {
+            return evaluator.evaluate(envelope).map(Cow::Owned);
         }
+        Ok(Cow::Borrowed(values))
     }
 
     /// Renders another template, such as an ordering key, from the same values as the destination

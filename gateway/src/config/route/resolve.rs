@@ -8,7 +8,7 @@ use weida_engine::adapter::{
 use weida_engine::config::{Diagnostic, Diagnostics, Severity, Size};
 use weida_engine::engine::RouteSettings;
 use weida_engine::engine::route::ReplyPolicy;
-use weida_engine::{ColumnEvaluator, NameEvaluator, Route, RouteId, Template};
+use weida_engine::{ColumnEvaluator, Headers, NameEvaluator, Route, RouteId, Template};
 use weida_expr::{ArrivalStamps, Pipeline, ReplyTransform};
 
 use super::graph::{self, Edge, Vertex};
@@ -317,6 +317,11 @@ fn route(
     let has_clients =
         draft.is_from_listener() || writers.iter().any(|writer| writer.route.add_client_headers);
     let is_to_weida = draft.to.adapter.end_key.is_some();
+    let mut set_headers = Headers::new();
+    for (name, value) in &options.headers.set {
+        // Headers beyond the limit fail every message before it gets a name.
+        let _: Result<(), _> = set_headers.push(name, value);
+    }
     Route {
         id: draft.id.clone(),
         name: draft.name.clone(),
@@ -328,6 +333,7 @@ fn route(
         filters: draft.source.topics.filters.clone(),
         topic: templates.topic().clone(),
         name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
+        set_headers,
         response_evaluator: expressions::compile_outcome(draft, out),
         column_evaluator: column_evaluator.map(|pipeline| pipeline as Arc<dyn ColumnEvaluator>),
         arrival_columns: Vec::new(),

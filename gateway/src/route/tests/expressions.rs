@@ -2,8 +2,8 @@
 
 use tokio::time::{Instant, timeout};
 use weida_engine::{
-    ConnectionState, DropCause, Envelope, Original, Outcome, REMOVED_FILTER, ReservedNames,
-    SourceMode, Topic, WEIDA,
+    ConnectionState, Delivery, DropCause, Envelope, Original, Outcome, REMOVED_FILTER,
+    ReservedNames, SourceMode, Topic, WEIDA,
 };
 
 use super::{REJECTED, SECOND, SPILL, TestRoute, open_persistence};
@@ -78,6 +78,62 @@ async fn spooled_message_keeps_its_name_values_when_the_template_changes() {
         TestRoute::restart(&disk, &format!("{keys}'b.{{json.id}}.{{json.site}}'")).await;
     let expected = [r#"b.1.x {"site":"x"}"#, r#"b.2.y {"site":"y"}"#];
     assert_eq!(route.receive(Outcome::Receipt).await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_waited_through_an_edit_goes_where_a_new_one_would() {
+    const CONFIGURATIONS: [&str; 7] = [
+        "to.topic = 'a.{json.id}'",
+        "to.topic = 'a.{json.site}'\ntransform = '{\"id\": json.value}'",
+        "to.topic = 'a.{meta.zone}'\nheaders.set.zone = 'set'",
+        "to.topic = 'a.{meta.zone}.{json.id}'\ntransform = 'json.value'",
+        "to.topic = 'a.{headers.zone}'\nheaders.compute.zone = 'json.site'",
+        "to.topic = 'a.{lookup.line[json.id]}'\nlookup.line.pump = 'one'",
+        "to.topic = 'a.{lookup.line[json.id]}'\nlookup.line.pump = 'two'\nheaders.remove = ['*']",
+    ];
+    let names = async |route: &mut TestRoute| {
+        route.sink.set_state(ConnectionState::Connected);
+        let mut batch = Vec::new();
+        while timeout(SECOND, route.sink.recv_many(&mut batch, 64))
+            .await
+            .is_ok()
+        {}
+        let route = &route.handle.config().route;
+        let name = |sent: &Delivery| route.destination_name(&sent.envelope, &ReservedNames::NONE);
+        Vec::from_iter(batch.iter().map(|sent| name(sent).unwrap()))
+    };
+    let send = async |route: &mut TestRoute| {
+        for source_mode in [SourceMode::Unacknowledged, SourceMode::Redelivers] {
+            let mut command = message(r#"{"id":"pump","site":"north","value":100}"#);
+            command.headers.push("zone", "sent").unwrap();
+            command.source_mode = source_mode;
+            route.source.push(Some(0), command);
+        }
+        route.unacknowledged().await;
+    };
+    for before in CONFIGURATIONS {
+        for after in CONFIGURATIONS {
+            let disk = FaultyStore::new();
+            let mut route = TestRoute::restart(&disk, &format!("{SPILL}\n{before}")).await;
+            send(&mut route).await;
+            drop(route);
+            let mut route = TestRoute::restart(&disk, &format!("{SPILL}\n{after}")).await;
+            send(&mut route).await;
+            let names = names(&mut route).await;
+            assert_eq!(names, vec![names[3].clone(); 4], "{before}\nto\n{after}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn name_is_not_read_from_a_transformed_payload() {
+    let keys = "to.topic = 'a.{json.id}'\ntransform = '{\"id\": json.value}'";
+    let route = TestRoute::restart(&FaultyStore::new(), keys).await;
+    let mut transformed = message(r#"{"id":100}"#);
+    transformed.original = Original::Unavailable;
+    let route = &route.handle.config().route;
+    let name = route.destination_name(&transformed, &ReservedNames::NONE);
+    assert_eq!(name.unwrap_err().cause, DropCause::BadName);
 }
 
 #[tokio::test(start_paused = true)]

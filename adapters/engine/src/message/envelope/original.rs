@@ -16,8 +16,8 @@ pub enum Original {
     Unchanged,
     /// The route has replaced these parts.
     Saved(Arc<OriginalParts>),
-    /// The message has its final form, and no route changes it again. This applies to at-most-once
-    /// messages and to the messages of a queue.
+    /// The message has its final form, and no route changes it again. This applies to the messages
+    /// of a queue.
     Unavailable,
 }
 
@@ -91,6 +91,15 @@ impl Envelope {
         }
         (self.original, self.name_values) = Default::default();
         self
+    }
+
+    /// Returns the headers with which the message arrived at its route.
+    pub(crate) fn original_headers(&self) -> &Headers {
+        let saved = self
+            .original
+            .parts()
+            .and_then(|parts| parts.headers.as_ref());
+        saved.unwrap_or(&self.headers)
     }
 
     /// Returns the payload bytes that the message occupies in a spool, including its original.

@@ -477,6 +477,7 @@ pub struct Captures<'a> {
     filter: &'a str,
     name: &'a str,
     headers: Option<&'a Headers>,
+    set_headers: Option<&'a Headers>,
     values: Option<&'a Headers>,
     user: Option<&'a str>,
     is_destination: bool,
@@ -492,6 +493,7 @@ impl<'a> Captures<'a> {
             filter,
             name,
             headers: None,
+            set_headers: None,
             values: None,
             user: None,
             is_destination: false,
@@ -515,6 +517,12 @@ impl<'a> Captures<'a> {
     #[must_use]
     pub const fn headers(mut self, headers: &'a Headers) -> Self {
         self.headers = Some(headers);
+        self
+    }
+
+    /// Adds the route's own headers, which `{meta.NAME}` reads in preference to the message's.
+    pub(crate) const fn set_headers(mut self, headers: &'a Headers) -> Self {
+        self.set_headers = Some(headers);
         self
     }
 
@@ -683,7 +691,8 @@ impl Part {
             Self::Rest => out.push_str(captures.rest()?.unwrap_or_default()),
             Self::Capture(index) => captures.single_level_match(*index, out)?,
             Self::Header(name) => {
-                let value = captures.headers.and_then(|headers| headers.resolve(name));
+                let mut sources = captures.set_headers.into_iter().chain(captures.headers);
+                let value = sources.find_map(|headers| headers.resolve(name));
                 out.push_str(&value.ok_or_else(missing("meta"))?);
             }
             Self::Expression(text) => {
