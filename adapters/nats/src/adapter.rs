@@ -103,6 +103,7 @@ impl Adapter for NatsAdapter {
             caps.topics.filters = vec![source.watched_keys().to_owned()];
         } else if source.stream.is_some() {
             caps.origin.flow = Flow::Queue;
+            caps.origin.has_storage_times = true;
             caps.read_ahead = ReadAhead::MaxInFlight;
             caps.readers_compete = source.consumer.is_some();
             caps.rejections = Rejections::DeadLettered;

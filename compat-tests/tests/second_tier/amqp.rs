@@ -1,6 +1,7 @@
 //! AMQP against real peers: RabbitMQ 3 and 4 as brokers, and python-qpid-proton and rhea as AMQP
 //! 1.0 clients and brokers.
 
+mod backlogs;
 mod clients;
 mod declaring;
 mod exchanges;

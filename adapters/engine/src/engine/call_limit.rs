@@ -3,6 +3,10 @@
 //! A *call* is a message for which the gateway waits a limited time, such as a webhook's request. A
 //! server with few workers queues the calls that it cannot start. Those time out, run anyway, and
 //! are sent again, so that a fixed number of open calls can keep the server overloaded for good.
+//!
+//! Devices behind a server time out too, and look the same. So the limit must not fall on the others
+//! alone: a key is *silent* from a timeout until its next answer, and one *spare* call beyond the
+//! limit is open to the keys that are not.
 
 use std::time::Duration;
 
@@ -12,13 +16,18 @@ use tokio::time::Instant;
 /// earlier, so the limit can double once more, and calls still have half of their time to spare.
 const PROMPT_DIVISOR: u32 = 4;
 
-/// The open calls of a route, and their limit.
-///
-/// There is no limit until calls time out, so the caller applies its own upper bound too.
+/// How many spare calls in a row may time out. Otherwise a steady supply of new keys would keep two
+/// calls open at a worker that has time for only one.
+const SPARE_TIMEOUTS: u32 = 8;
+
+/// The open calls of a route, and their limit. There is none until calls time out.
 #[derive(Debug)]
 pub struct CallLimit {
     limit: usize,
     open: usize,
+    open_silent: usize,
+    /// How many more spare calls may time out.
+    spare_timeouts: u32,
     next_number: u64,
     newest_answered: Option<u64>,
     /// The number of the first call since the limit was last halved.
@@ -33,7 +42,33 @@ pub struct CallLimit {
 pub struct OpenCall {
     number: u64,
     follows_open_calls: bool,
-    prompt_until: Instant,
+    is_silent: bool,
+    is_spare: bool,
+    started_at: Instant,
+    timeout: Duration,
+}
+
+/// How many more calls may start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CallRoom {
+    /// The calls for any key.
+    pub any: usize,
+    /// The calls for keys that are not silent. This is at least `any`.
+    pub answering: usize,
+}
+
+impl CallRoom {
+    /// Returns whether a call may start, but not for a silent key.
+    #[must_use]
+    pub const fn is_reserved(self) -> bool {
+        self.any == 0 && self.answering > 0
+    }
+
+    /// Returns whether a call for such a key may start.
+    #[must_use]
+    pub const fn admits(self, is_silent: bool) -> bool {
+        self.any > 0 || (self.answering > 0 && !is_silent)
+    }
 }
 
 /// How a call has ended, unless it timed out.
@@ -75,6 +110,8 @@ impl Default for CallLimit {
         Self {
             limit: usize::MAX,
             open: 0,
+            open_silent: 0,
+            spare_timeouts: SPARE_TIMEOUTS,
             next_number: 0,
             newest_answered: None,
             first_after_halving: 0,
@@ -84,37 +121,76 @@ impl Default for CallLimit {
 }
 
 impl CallLimit {
-    /// Returns how many more calls may start.
+    /// Returns how many more calls may start, if the route may never have more than `max` open.
     #[must_use]
-    pub const fn room(&self) -> usize {
-        self.limit.saturating_sub(self.open)
+    pub fn room(&self, max: usize) -> CallRoom {
+        let room = |limit: usize| limit.min(max).saturating_sub(self.open);
+        let regular = room(self.limit);
+        // After a halving, the silent calls that are still open may exceed the limit.
+        let with_spare = self.limit.max(self.open_silent).saturating_add(1);
+        let answering = if self.spare_timeouts > 0 {
+            room(with_spare)
+        } else {
+            regular
+        };
+        let any = if self.open_silent == 0 {
+            // Busy keys that answer could otherwise keep the retries out for ever.
+            regular.max(answering.min(1))
+        } else {
+            regular
+        };
+        let max_silent = max.saturating_sub(1).max(1);
+        CallRoom {
+            any: any.min(max_silent.saturating_sub(self.open_silent)),
+            answering,
+        }
     }
 
     /// Counts a call that may take `timeout`.
-    pub fn start(&mut self, timeout: Duration, now: Instant) -> OpenCall {
+    pub fn start(&mut self, timeout: Duration, is_silent: bool, now: Instant) -> OpenCall {
         let call = OpenCall {
             number: self.next_number,
             follows_open_calls: self.open > 0,
-            prompt_until: now + timeout / PROMPT_DIVISOR,
+            is_silent,
+            is_spare: self.open >= self.limit,
+            started_at: now,
+            timeout,
         };
         self.next_number += 1;
         self.open += 1;
+        if is_silent {
+            self.open_silent += 1;
+        }
         call
+    }
+
+    const fn close(&mut self, call: &OpenCall) {
+        self.open -= 1;
+        if call.is_silent {
+            self.open_silent -= 1;
+        }
     }
 
     /// Ends a call. A prompt success raises the limit by one, and so does a whole round of slow
     /// ones.
     pub fn end(&mut self, call: OpenCall, result: CallResult, now: Instant) {
-        self.open -= 1;
+        self.close(&call);
         if result == CallResult::Unanswered {
             return;
         }
         self.newest_answered = self.newest_answered.max(Some(call.number));
-        if result == CallResult::Refused || call.number < self.first_after_halving {
+        if result == CallResult::Refused {
+            return;
+        }
+        let took = now - call.started_at;
+        // One worker could not finish two such calls in time.
+        let is_long = took > call.timeout / 2;
+        self.spare_timeouts = if is_long { 0 } else { SPARE_TIMEOUTS };
+        if call.number < self.first_after_halving {
             return;
         }
         self.slow_successes += 1;
-        if now <= call.prompt_until || self.slow_successes >= self.limit {
+        if took <= call.timeout / PROMPT_DIVISOR || self.slow_successes >= self.limit {
             self.limit = self.limit.saturating_add(1);
             self.slow_successes = 0;
         }
@@ -124,7 +200,10 @@ impl CallLimit {
     /// open together.
     pub fn time_out(&mut self, call: OpenCall) -> TimeoutCause {
         let were_open = self.open;
-        self.open -= 1;
+        self.close(&call);
+        if call.is_spare {
+            self.spare_timeouts = self.spare_timeouts.saturating_sub(1);
+        }
         // A call that a later one has passed was not waiting in a queue.
         let is_passed = self.newest_answered > Some(call.number);
         if is_passed || (!call.follows_open_calls && self.open == 0) {
@@ -146,7 +225,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn start(calls: &mut CallLimit, count: usize, now: Instant) -> Vec<OpenCall> {
-        Vec::from_iter((0..count).map(|_| calls.start(TIMEOUT, now)))
+        Vec::from_iter((0..count).map(|_| calls.start(TIMEOUT, false, now)))
     }
 
     #[test]
@@ -157,7 +236,7 @@ mod tests {
             assert_eq!(calls.time_out(call), TimeoutCause::Overload);
         }
         for expected in [16, 7, 3, 1, 1] {
-            assert_eq!(calls.room(), expected);
+            assert_eq!(calls.limit, expected);
             for call in start(&mut calls, expected, now) {
                 calls.time_out(call);
             }
@@ -174,7 +253,7 @@ mod tests {
             for call in open {
                 assert_eq!(calls.time_out(call), TimeoutCause::SlowCall);
             }
-            assert_eq!(calls.room(), usize::MAX);
+            assert_eq!(calls.limit, usize::MAX);
         }
     }
 
@@ -187,7 +266,7 @@ mod tests {
                 calls.time_out(call);
             }
             for limit in expected {
-                assert_eq!(calls.room(), limit);
+                assert_eq!(calls.limit, limit);
                 for call in start(&mut calls, limit, now) {
                     calls.end(call, CallResult::Succeeded, now + took);
                 }

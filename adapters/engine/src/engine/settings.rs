@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::guarantee::{DeliveryPlan, Guarantee, Keeps, Policy, UnroutableBasis};
 use super::rate::Rate;
-use crate::message::envelope::Envelope;
+use crate::message::envelope::{Envelope, SourceKind};
 pub use crate::message::policy::{Ordering, Unroutable};
 
 /// The writes of a route whose source can wait for them get an eighth of the size of its buffer.
@@ -67,6 +67,9 @@ pub struct RouteSettings {
     pub refuses_in_order: bool,
     /// The limit on all time since the arrival of a one-way message.
     pub lifetime: Lifetime,
+    /// Whether the route takes all that its source offers while the destination is unavailable,
+    /// because the time that a message spends there would not count toward its `lifetime`.
+    pub drains_source: bool,
     /// Whether all messages go to the same topic, queue or path. If one has to wait, the engine
     /// then does not look for deliverable messages behind it.
     pub fixed_destination: bool,
@@ -141,6 +144,7 @@ impl Default for RouteSettings {
             max_waiting_keys: Self::MAX_WAITING_KEYS,
             refuses_in_order: false,
             lifetime: Lifetime::Unlimited,
+            drains_source: false,
             fixed_destination: false,
             acks_in_order: false,
             tick_period: None,
@@ -208,6 +212,12 @@ impl RouteSettings {
         // A message must not time out while `report` holds it.
         let held = self.report.map_or(Duration::ZERO, |report| report.interval);
         Some(envelope.received_at + (lifetime + held).saturating_sub(envelope.prior_age))
+    }
+
+    /// Returns whether a message had outlived the route's `timeout` in a stream that keeps it.
+    pub(crate) fn is_old_history(&self, envelope: &Envelope) -> bool {
+        envelope.source_kind == SourceKind::Log
+            && matches!(self.lifetime, Lifetime::Timeout(timeout) if envelope.prior_age >= timeout)
     }
 
     /// Returns how many messages of the largest size fit into the source's window, at least 1.

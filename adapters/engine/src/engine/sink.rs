@@ -31,6 +31,8 @@ pub struct Delivery {
     pub envelope: Arc<Envelope>,
     /// The hash of the ordering key. Messages with the same key must be sent in order.
     pub key: u64,
+    /// Whether the last call of that key has [timed out](Completer::record_timeout).
+    pub is_key_silent: bool,
     /// How many earlier attempts may have reached the destination.
     pub attempt: u32,
     /// When the message times out or expires, or the route stops waiting for its reply.
@@ -309,6 +311,28 @@ impl Completer {
     /// `Unavailable` for a message that a consumer received and failed to process.
     pub fn count_attempt(&self, id: DeliveryId) {
         self.ends.engine().lock().core.count_attempt(id);
+    }
+
+    /// Marks the keys of these deliveries as silent until their next answer. Call this before
+    /// reporting the outcome of a call that has timed out.
+    pub fn record_timeout(&self, deliveries: &[Delivery]) {
+        let mut shared = self.ends.engine().lock();
+        for delivery in deliveries {
+            shared.core.record_timeout(delivery.id);
+        }
+    }
+
+    /// Sets whether the route holds back the messages of silent and failing keys, because the sink's
+    /// last call is [reserved](super::CallRoom::is_reserved) for the others.
+    pub fn set_skips_silent_keys(&self, skips: bool) {
+        self.ends.edit_sink(|sink| sink.skips_silent_keys = skips);
+    }
+
+    /// Returns whether the route's source has [room](super::SourceHandle::report_room) for further
+    /// messages, and the route would take them.
+    #[must_use]
+    pub fn has_source_room(&self) -> bool {
+        self.ends.engine().lock().core.has_source_room()
     }
 
     /// Exempts deliveries that a stalled consumer holds, so that they do not block other

@@ -59,6 +59,7 @@ struct ActiveSource {
     backlog: (usize, usize),
     outstanding: usize,
     is_sender_blocked: bool,
+    has_room: bool,
     requests: Option<OpenRequests>,
 }
 
@@ -373,6 +374,20 @@ impl SourceHandle {
         }
     }
 
+    /// Reports whether a queue or stream could send further messages without an acknowledgement.
+    /// While it could and every message fails, the route spools none, so they stay at the source.
+    pub fn report_room(&mut self, has_room: bool) {
+        if let Some(splitter) = &mut self.splitter {
+            splitter.handle.report_room(has_room);
+        }
+        if let Some(active) = &mut self.active
+            && std::mem::replace(&mut active.has_room, has_room) != has_room
+        {
+            let mut shared = self.ends.engine().lock();
+            shared.core.sources.set_has_room(active.id, has_room);
+        }
+    }
+
     /// Declares that the source holds state, and returns the requests to send it again. See
     /// [`resync`](crate::message::resync).
     #[must_use]
@@ -558,6 +573,7 @@ impl SourceHandle {
                 backlog: (0, 0),
                 outstanding: 0,
                 is_sender_blocked: false,
+                has_room: false,
                 requests: None,
             })
         });

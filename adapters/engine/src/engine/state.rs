@@ -234,6 +234,8 @@ pub(crate) struct SinkState {
     pub(crate) is_one_per_key: bool,
     /// Whether the sink limits what is in flight by itself.
     pub(crate) has_own_window: bool,
+    /// Whether the sink has room only for the keys whose last call did not time out.
+    pub(crate) skips_silent_keys: bool,
     pub(crate) keeping_readers: Option<KeepingReaders>,
 }
 
@@ -263,6 +265,7 @@ impl Default for SinkState {
             preserves_order: true,
             is_one_per_key: false,
             has_own_window: false,
+            skips_silent_keys: false,
             keeping_readers: None,
         }
     }
@@ -569,6 +572,7 @@ impl RouteCore {
         let carries_ticks = self.settings.tick_period.is_some();
         self.activity.configure(epoch, carries_ticks);
         self.evidence.forget_destination();
+        self.keys.forget_timeouts();
         for key in self.keys.table.values_mut() {
             key.evidence = None;
         }

@@ -5,6 +5,7 @@ mod calls;
 mod defaults;
 mod failures;
 mod limits;
+mod queues;
 mod report;
 mod shutdown;
 mod simulation;

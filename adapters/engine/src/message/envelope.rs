@@ -93,7 +93,8 @@ pub struct Envelope {
     pub id: MessageId,
     /// When the gateway received the message, or began to replay it.
     pub received_at: Instant,
-    /// How long the gateway had held the message at `received_at`, which is never before its start.
+    /// How long the gateway or a [stream](Self::set_storage_time) had held the message at
+    /// `received_at`, which is never before the gateway's start.
     pub prior_age: Duration,
     /// The pinned value of [`arrival_nanos`](Self::arrival_nanos).
     pub arrival: Option<NonZeroU64>,

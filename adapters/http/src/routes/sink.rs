@@ -189,9 +189,10 @@ impl RouteSink {
             let is_sending = self.stopping.is_none() && self.paused_until.is_none();
             let mut wake_at = self.paused_until;
             while is_sending && requests.len() < max_requests {
-                let may_call = self.calls.lock().room() > 0;
-                let may_send =
-                    |message: &Delivery| may_call || route.expects_reply(&message.envelope);
+                let room = self.calls.lock().room(max_requests);
+                let may_send = |message: &Delivery| {
+                    room.admits(message.is_key_silent) || route.expects_reply(&message.envelope)
+                };
                 match self.outbox.pop(may_send, now) {
                     NextRequest::Ready(batch) => {
                         let call = sender.start_call(&batch.messages);
@@ -204,12 +205,21 @@ impl RouteSink {
                 break;
             }
             let mut free_requests = max_requests - requests.len();
+            let mut is_reserved = false;
             if !is_sending {
                 free_requests = 0;
             } else if !route.is_request {
-                free_requests = free_requests.min(self.calls.lock().room());
+                let room = self.calls.lock().room(max_requests);
+                is_reserved = room.is_reserved();
+                let calls = if is_reserved {
+                    room.answering
+                } else {
+                    room.any
+                };
+                free_requests = free_requests.min(calls);
             }
-            let room = self.outbox.room(free_requests);
+            self.handle.set_skips_silent_keys(is_reserved);
+            let room = self.outbox.room(free_requests, is_reserved);
             tokio::select! {
                 biased;
                 Some(sent) = requests.next() => {

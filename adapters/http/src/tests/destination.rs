@@ -283,7 +283,8 @@ async fn timeouts_halve_the_open_requests_and_successes_restore_them() {
         unanswered.push(hook.next().await);
     }
     skip_time(Duration::from_secs(30)).await;
-    let halved = [hook.next().await, hook.next().await];
+    // One call beyond the two is open to the topics that have not timed out.
+    let halved = [hook.next().await, hook.next().await, hook.next().await];
     hook.assert_silent().await;
     halved
         .into_iter()
@@ -295,6 +296,26 @@ async fn timeouts_halve_the_open_requests_and_successes_restore_them() {
         unanswered.push(hook.next().await);
     }
     hook.assert_silent().await;
+}
+
+#[tokio::test]
+async fn silent_topics_leave_a_request_to_the_others() {
+    for silent in [2, 5, 8] {
+        let broker = "url = 'http://ADDRESS'\nhttp.max_connections = 5";
+        let mut hook = Webhook::with_broker(broker, "").await;
+        let topics = (0..silent).map(|number| message(&number.to_string(), "start"));
+        hook.send_all(topics).await;
+        let mut unanswered = Vec::new();
+        for _ in 0..5 {
+            unanswered.push(hook.next().await);
+            skip_time(Duration::from_secs(31)).await;
+        }
+        unanswered.push(hook.next().await);
+        hook.send("valve", &["close"]).await;
+        while unanswered.last().unwrap().body != "close" {
+            unanswered.push(hook.next().await);
+        }
+    }
 }
 
 #[tokio::test]

@@ -107,7 +107,8 @@ impl FetchedRecords {
         let topic = Arc::clone(&self.topic);
         let mut converted =
             ConsumerRecord::new(topic, self.partition, offset, record.key, record.value);
-        converted.timestamp = if header.attributes.timestamp_type == TimestampType::LogAppendTime {
+        converted.timestamp_type = header.attributes.timestamp_type;
+        converted.timestamp = if converted.timestamp_type == TimestampType::LogAppendTime {
             header.max_timestamp
         } else {
             header.base_timestamp.saturating_add(record.timestamp_delta)

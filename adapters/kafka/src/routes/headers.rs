@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use krafka::TimestampType;
 use tokio::time::Instant;
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
@@ -56,6 +57,12 @@ pub(super) fn to_envelope(
     let mut envelope = Envelope::new(topic, payload, now);
     envelope.source_mode = SourceMode::Redelivers;
     envelope.source_kind = SourceKind::Log;
+    // Any other time comes from the producer's clock, and may be that of a past event.
+    if record.timestamp_type == TimestampType::LogAppendTime
+        && let Ok(millis) = u64::try_from(record.timestamp)
+    {
+        envelope.set_storage_time(millis.saturating_mul(1_000_000));
+    }
     envelope.ordering_key = Some(match &record.key {
         Some(key) => Bytes::copy_from_slice(key),
         None => format!("{}-{}", record.topic, record.partition).into(),

@@ -28,6 +28,7 @@ with_both! {
     lost_acknowledgement_causes_no_duplicate;
     equal_sender_message_ids_are_not_deduplicated;
     small_max_ack_pending_is_obeyed;
+    age_of_a_message_counts_from_its_storing;
 }
 
 /// Returns the `from` table of most tests, with a consumer that the route creates.
@@ -75,6 +76,20 @@ async fn message_is_acknowledged_after_its_route_has_finished(version: Version) 
         assert_eq!(next(&probe).await.payload, number.to_string());
     }
     assert!(eventually(|| fixture.count(&ACKED) == 1000, TIMEOUT).await);
+    fixture.stop().await;
+}
+
+async fn age_of_a_message_counts_from_its_storing(version: Version) {
+    const AGE: Duration = Duration::from_millis(800);
+
+    let (server, client) = server_with_orders(version).await;
+    client.stream_publish("orders.new", "start").await;
+    tokio::time::sleep(AGE).await;
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Processed);
+    let fixture = Fixture::reading(&server, route_table, vec![stream_source("in", orders())]);
+    let age = next(&probe).await.prior_age;
+    assert!((AGE / 2..AGE + TIMEOUT).contains(&age), "{age:?}");
     fixture.stop().await;
 }
 

@@ -16,6 +16,7 @@ pub(crate) async fn run(rabbit: &Rabbit) {
         stream_is_resumed_after_a_stop_a_kill_and_its_recreation(rabbit),
         arguments_and_bindings_outlast_deletions(rabbit),
         filters_priority_and_original_exchange_are_applied(rabbit),
+        Box::pin(crate::amqp::backlogs::run(rabbit)),
         Box::pin(only_a_fanout_exchange_delivers_keys_outside_the_topic(
             rabbit
         )),

@@ -1,6 +1,6 @@
 //! Which topics a route reads, and the partitions and times of the records that it writes.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use weida_compat_tests::peers::kafka::Kafka;
@@ -55,6 +55,26 @@ pub(super) async fn copy_has_the_time_that_the_broker_gave(kafka: &Kafka) {
     let copies = receive(client, "stamped-out", 1).await;
     assert_ne!(original[0]["timestamp"], DAY_MILLIS);
     assert_eq!(copies[0]["timestamp"], original[0]["timestamp"]);
+}
+
+pub(super) async fn timeout_counts_only_from_a_time_that_the_broker_gave(kafka: &Kafka) {
+    let client = &kafka.client;
+    for (name, time, expired) in [
+        ("appended", "LogAppendTime", 1),
+        ("created", "CreateTime", 0),
+    ] {
+        let topic = format!("{name}-in");
+        let config = json!({ "message.timestamp.type": time });
+        client.call(json!(["create", topic, 1, config])).await;
+        client.create(&format!("{name}-out"), 1).await;
+        produce(client, &topic, &[json!({ "value": "start" })]).await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let gateway = Gateway::run(&(copy(kafka, "r", name) + "\ntimeout = '2s'")).await;
+        let status = async || api(&gateway, "routes/r").await;
+        let is_read = |route: &Value| route["received"] == 1;
+        let route = until("the record", status, is_read).await;
+        assert_eq!(route["expired"], expired, "{route}");
+    }
 }
 
 /// `max_age` names the topic's setting, which differs between versions.

@@ -62,6 +62,7 @@ async fn check_copies(kafka: &Kafka, max_age: &str) {
         Box::pin(copies::refused_time_is_replaced_and_kept_in_a_header(
             kafka, max_age
         )),
+        Box::pin(copies::timeout_counts_only_from_a_time_that_the_broker_gave(kafka)),
         Box::pin(copies::source_reads_a_list_and_a_pattern(kafka)),
         Box::pin(group_is_shared_with_a_stock_consumer(kafka)),
     );

@@ -73,6 +73,11 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
     if settings.tick_period.is_some() {
         return "each tick is retried until the next one is due, and then expires".to_owned();
     }
+    if settings.drains_source {
+        return "the route takes every message, so that its timeout applies; only the source's own \
+                time to live covers a pause or a stopped gateway"
+            .to_owned();
+    }
     if spec.sink.has_readers() {
         return "messages wait in each route that reads the path; an offline peer misses them"
             .to_owned();

@@ -8,7 +8,7 @@ use weida_engine::engine::{
     DeadLetterTarget, DedupSettings, Lifetime, Ordering, Policy, Rate, ReportSettings,
     RequestSettings, RouteSettings,
 };
-use weida_engine::{DeliveryClass, DeliveryPlan, RetainPolicy, Route};
+use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, RetainPolicy, Route};
 
 use super::guarantee::RouteDraft;
 use super::{DeadLetterBounds, DeadLetterTo, RateLimit};
@@ -88,6 +88,17 @@ impl RouteDraft {
         }
     }
 
+    /// Returns [`RouteSettings::drains_source`].
+    fn drains_source(&self) -> bool {
+        let origin = &self.source.origin;
+        // The gateway's own queues know when their messages arrived.
+        let is_own_queue = self.source.own_path.is_some() && !self.is_reader();
+        let hides_age = origin.flow.is_queue() && !origin.has_storage_times && !is_own_queue;
+        // Only the consumer can reach that level, so the spool could not relieve the queue.
+        let waits_for_consumer = self.ack_on() == AckOn::Processed;
+        self.options.timeout.is_some() && hides_age && !self.is_request && !waits_for_consumer
+    }
+
     fn request_settings(&self, route: &Route) -> Option<RequestSettings> {
         if !route.is_request {
             return None;
@@ -136,6 +147,7 @@ impl RouteDraft {
             accepts_losses: options.delivery == Some(DeliveryClass::AtMostOnce),
             refuses_in_order: self.sink.order != SinkOrder::Pipelined,
             lifetime: self.lifetime(),
+            drains_source: self.drains_source(),
             fixed_destination: match self.sink.spread {
                 Spread::ByTopic => route.topic.is_static(),
                 Spread::Fixed => true,

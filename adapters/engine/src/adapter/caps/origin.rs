@@ -19,6 +19,9 @@ pub struct Origin {
     pub flow: Flow,
     /// Whether one of several merged sources cannot wait, although `flow` says so for the others.
     pub has_impatient_part: bool,
+    /// Whether every message has the time at which the source [stored](crate::Envelope::set_storage_time)
+    /// it, so that it can wait there without escaping a `timeout`.
+    pub has_storage_times: bool,
     /// Whether messages must be acknowledged in the order of their arrival. The route then spools a
     /// message that later ones have passed, so that the source keeps sending.
     pub acks_in_order: bool,
@@ -106,6 +109,7 @@ impl Origin {
         acks: Acks::Redelivers,
         flow: Flow::Waits,
         has_impatient_part: false,
+        has_storage_times: false,
         acks_in_order: false,
         can_retain_undeliverable: true,
         dead_letter_overflow: DeadLetterOverflow::Refuse,
@@ -142,6 +146,7 @@ impl Origin {
                 _ => Flow::Waits,
             },
             has_impatient_part,
+            has_storage_times: self.has_storage_times && other.has_storage_times,
             acks_in_order: self.acks_in_order || other.acks_in_order,
             can_retain_undeliverable: self.can_retain_undeliverable
                 || other.can_retain_undeliverable,

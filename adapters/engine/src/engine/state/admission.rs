@@ -70,6 +70,8 @@ pub(super) struct AdmissionCheck<'a> {
     pub(super) usage: Usage,
     pub(super) is_store_failing: bool,
     pub(super) is_connected: bool,
+    /// See [`RouteCore::is_draining_source`](super::RouteCore::is_draining_source).
+    pub(super) is_draining_source: bool,
     /// Whether the route takes no messages until an operator acts.
     pub(super) is_stopped: bool,
     pub(super) open_requests: usize,
@@ -91,6 +93,8 @@ impl AdmissionCheck<'_> {
             _ if message.verdict.is_some() => self.admit_decided(),
             // A timer has at most one call open, and does not make up for the ticks meanwhile.
             _ if self.follows_open_tick => Admission::Finish(Outcome::Expired),
+            // A long history would fill the dead-letter queue with copies of the stream.
+            _ if settings.is_old_history(&message.envelope) => Admission::Finish(Outcome::Expired),
             _ if !can_wait => self.admit_while_room(patience),
             Guarantee::AtLeastOnce | Guarantee::UntilSent => self.admit_kept(),
             Guarantee::AtMostOnce => self.admit_at_most_once(),
@@ -133,6 +137,7 @@ impl AdmissionCheck<'_> {
         // Any other policy is applied instead of waiting.
         let would_wait = self.settings.blocks(&self.message.envelope) || self.is_held_back();
         let spools_late = self.policy.plans_to_spool(self.options.when_slow)
+            || self.is_draining_source
             || (would_wait && self.must_not_wait());
         // Ahead of unread rows, the message would overtake them. If it then got a row itself, the
         // reader would load it a second time.

@@ -269,6 +269,7 @@ impl RouteCore {
             usage,
             is_store_failing: self.calls.is_failing(),
             is_connected: self.is_connected(),
+            is_draining_source: self.is_draining_source(now),
             is_stopped: self.is_stopped(),
             open_requests: self.open_requests.messages,
             pending_dead_letters: self.dead_letters.len(),

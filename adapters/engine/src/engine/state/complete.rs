@@ -130,6 +130,13 @@ impl RouteCore {
         }
     }
 
+    /// See [`Completer::record_timeout`](crate::Completer::record_timeout).
+    pub(crate) fn record_timeout(&mut self, id: DeliveryId) {
+        if let Some(entry) = self.entries.pending(id) {
+            self.keys.record_timeout(entry.key);
+        }
+    }
+
     /// Stops counting a delivery toward the limits of the route and of its key.
     pub(crate) fn exempt_from_limits(&mut self, id: DeliveryId, now: Instant) {
         // Where a key has only one message in flight, an exemption would let the next overtake it.
@@ -165,6 +172,7 @@ impl RouteCore {
     /// Fails the calls that have got no reply in time.
     pub(super) fn time_out_calls(&mut self, now: Instant) {
         while let Some((id, cause)) = self.replies.pop_overdue(now) {
+            self.record_timeout(id);
             let outcome = match cause {
                 // The call may have run, which ends a message that must not be sent twice.
                 _ if !self.entries[id.index].guarantee.resends() => Outcome::Indeterminate,
@@ -259,6 +267,9 @@ impl RouteCore {
         if matches!(class, OutcomeClass::Uncertain | OutcomeClass::Rejected(_)) {
             let id = DeliveryId { serial, index };
             self.replies.end(id, CallResult::Refused, now);
+        }
+        if matches!(class, OutcomeClass::Delivered | OutcomeClass::Rejected(_)) {
+            self.keys.record_answer(key);
         }
         self.leave_sink(index, class == OutcomeClass::Delivered, now);
         let entry = &mut self.entries[index];

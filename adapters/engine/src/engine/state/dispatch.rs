@@ -8,6 +8,7 @@ use super::keys::Keys;
 use super::turns::{Rank, Turns};
 use super::window::SendWindow;
 use super::{Entry, RouteCore, State};
+use crate::engine::call_limit::CallRoom;
 use crate::engine::dedup::{DedupCache, DedupId};
 use crate::engine::settings::Lifetime;
 use crate::engine::sink::{Delivery, DeliveryId};
@@ -139,10 +140,18 @@ impl RouteCore {
         } else {
             self.settings.max_in_flight
         };
-        self.window.is_open(max_in_flight) && self.replies.has_room() && self.controls.may_send()
+        let may_call = self.call_room().is_none_or(|room| room.answering > 0);
+        self.window.is_open(max_in_flight) && may_call && self.controls.may_send()
+    }
+
+    fn call_room(&self) -> Option<CallRoom> {
+        self.replies.room(self.settings.max_in_flight)
     }
 
     pub(crate) fn next_queued(&self) -> Option<Candidate> {
+        if self.sink.skips_silent_keys || self.call_room().is_some_and(CallRoom::is_reserved) {
+            return self.keys.next_in_order(&self.ready);
+        }
         self.keys.next_to_send(&self.ready)
     }
 
@@ -157,7 +166,12 @@ impl RouteCore {
     /// they were sent from there, they would overtake the one that waits for a retry.
     fn move_to_key_queue(&mut self, candidate: Candidate, now: Instant) -> bool {
         let key = self.entries[candidate.index].key;
-        if candidate.is_in_key_queue || !self.keys.table.contains_key(&key) {
+        if candidate.is_in_key_queue {
+            return false;
+        }
+        if self.keys.is_silent(key) {
+            self.keys.get_or_add(key, &self.entries, &self.window);
+        } else if !self.keys.table.contains_key(&key) {
             return false;
         }
         self.ready.remove(self.entries[candidate.index].rank());
@@ -269,16 +283,18 @@ impl RouteCore {
             entry.deadline()
         };
         let id = DeliveryId { serial, index };
+        let is_key_silent = self.keys.is_silent(entry.key);
         // The request expires at a broker when the route stops waiting, so that a slow responder
         // does not run calls that have been given up.
         if let Some(timeout) = self.settings.reply_timeout {
-            let reply_by = self.replies.start(id, timeout, now);
+            let reply_by = self.replies.start(id, timeout, is_key_silent, now);
             deadline = Some(deadline.map_or(reply_by, |at| at.min(reply_by)));
         }
         Delivery {
             id,
             envelope,
             key: entry.key,
+            is_key_silent,
             attempt: entry.attempts,
             deadline,
         }
@@ -304,7 +320,7 @@ impl RouteCore {
             key.set_probe(None);
         }
         key.in_flight += 1;
-        self.keys.last_sent_was_retry = key.is_failing();
+        self.keys.last_sent_was_retry = key.is_failing() || self.keys.is_silent(key_id);
         self.refresh_key(key_id, now);
     }
 }

@@ -23,8 +23,8 @@ const FEW_MESSAGES: usize = 32;
 /// The facts about a route that show whether a waiting key holds up other keys.
 ///
 /// The messages of such a key move to the spool, which frees the route's buffer and the source's
-/// window. While nothing shows that other keys could be delivered, only a limited number are moved
-/// (the *look-ahead*), so that an outage leaves the backlog at the source.
+/// window. While nothing shows that other keys could be delivered, they move only if that window is
+/// full, and only a limited number (the *look-ahead*). So an outage leaves the backlog at the source.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct HeadOfLine {
     pub(super) is_connected: bool,
@@ -42,6 +42,10 @@ pub(super) struct HeadOfLine {
     pub(super) is_backlog_growth_small: bool,
     /// Whether the route holds as many messages as the smallest window of a source.
     pub(super) may_fill_window: bool,
+    /// Whether the sources are known to have room in their windows.
+    pub(super) has_source_room: bool,
+    /// See [`RouteSettings::drains_source`](crate::engine::RouteSettings::drains_source).
+    pub(super) drains_source: bool,
 }
 
 impl HeadOfLine {
@@ -56,6 +60,7 @@ impl HeadOfLine {
     /// Returns whether the spool may take more messages of a key.
     pub(super) fn may_spool(&self, key: &Key) -> bool {
         match key.wait().map(|wait| (wait.cause, self.has_consumers)) {
+            _ if self.drains_source => true,
             // Such an answer may depend on the message, even if all have the same destination.
             Some((WaitCause::Uncertain, _) | (WaitCause::Unavailable, None)) => {
                 self.is_backlog_growth_small
@@ -129,6 +134,9 @@ impl HeadOfLine {
         match (wait.cause, self.has_consumers) {
             // A lost connection concerns all keys alike.
             (ConnectionLost, _) => None,
+            _ if self.drains_source => Some(SPOOL_AFTER),
+            // Every message fails alike, and a new one would arrive without the spool.
+            (Uncertain, _) if self.has_source_room && !is_singled_out => None,
             // A spooled message cannot be rejected to its source, so let the probes decide first.
             (Uncertain, _) if self.rejects_to_source => {
                 if is_singled_out && key.queue.len() >= FEW_MESSAGES {
@@ -145,10 +153,11 @@ impl HeadOfLine {
             // All keys wait for the same queue or topic.
             (Unavailable, None) if self.fixed_destination => None,
             (Unavailable, None) if is_overtaken => Some(SPOOL_KEY_AFTER),
+            (QueueFull | NoSubscriber, None) if self.are_others_delivering => Some(SPOOL_KEY_AFTER),
+            (Unavailable | QueueFull | NoSubscriber, None) if self.has_source_room => None,
             // If the key has used up the source's window, no message arrives that could show that
             // the other destinations work.
             (Unavailable, None) => self.may_fill_window.then_some(LOOK_AHEAD_AFTER),
-            (QueueFull | NoSubscriber, None) if self.are_others_delivering => Some(SPOOL_KEY_AFTER),
             (QueueFull | NoSubscriber, None) => Some(LOOK_AHEAD_AFTER),
         }
     }

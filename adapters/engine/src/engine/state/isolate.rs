@@ -33,7 +33,20 @@ impl RouteCore {
             is_backlog_small: is_small((self.backlog.messages(), self.backlog.bytes())),
             is_backlog_growth_small: is_small(self.backlog.growth()),
             may_fill_window: self.entries.len() >= MIN_WINDOW.min(settings.window_messages()),
+            has_source_room: self.has_source_room(),
+            drains_source: settings.drains_source && !self.is_stopped(),
         }
+    }
+
+    /// Returns whether the messages in memory keep no further one from arriving.
+    pub(crate) fn has_source_room(&self) -> bool {
+        // Some sources also stop reading at half of this size.
+        let is_small = self.entries.bytes() < self.settings.window_bytes / 2;
+        self.settings.source_is_queue
+            && is_small
+            && !self.sources.has_backlog()
+            && self.spool.is_drained()
+            && self.sources.have_room()
     }
 
     /// Drops the spooled messages of waiting keys from memory. Each key keeps its first message,

@@ -1,13 +1,14 @@
 //! Per-key queues for ordering keys that cannot use the route's main queue.
 //!
 //! A key is in this table only while its [state](KeyState) is not `Sending`, while it has spooled
-//! messages (*rows*) that the spool reader skipped, or while the sink limits it to one message in
+//! messages (*rows*) that the spool reader skipped, while it is silent and has messages, or while the sink limits it to one message in
 //! flight. Other messages never touch the table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
 use super::evidence::{Evidence, KeyEvidence};
@@ -21,6 +22,8 @@ use super::{Entry, RouteCore, Row, State};
 
 /// A key with fewer messages than this in memory fetches more of its skipped rows.
 const REFILL_BELOW: usize = 64;
+/// The most keys that are remembered as silent.
+const MAX_SILENT_KEYS: usize = 16_384;
 
 /// Entry indices, sorted by sequence number.
 #[derive(Debug, Default)]
@@ -80,10 +83,13 @@ type RetryRow = (Option<Instant>, u64);
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     pub(super) table: BTreeMap<u64, Key>,
-    /// Keys that can send now and are not [failing](Key::is_failing), by the rank of their
-    /// first message.
+    /// The keys whose last call has timed out. They outlast their messages, because the next command
+    /// for such a device will probably time out too.
+    silent: FxHashSet<u64>,
+    /// Keys that can send now and are neither silent nor [failing](Key::is_failing), by the rank of
+    /// their first message.
     pub(super) runnable: BTreeSet<(Rank, u64)>,
-    /// Failing keys that can send now, by the end of their backoff and their first message.
+    /// The other keys that can send now, by the end of their backoff and their first message.
     pub(super) due_retries: BTreeSet<((Instant, Rank), u64)>,
     /// Whether the route's last delivery was for a failing key.
     pub(super) last_sent_was_retry: bool,
@@ -100,6 +106,33 @@ pub(super) struct Keys {
 }
 
 impl Keys {
+    /// Returns whether the last call of a key has timed out.
+    #[inline]
+    pub(super) fn is_silent(&self, key: u64) -> bool {
+        !self.silent.is_empty() && self.silent.contains(&key)
+    }
+
+    /// Records that a call of a key has timed out. Call `refresh_key` afterwards.
+    pub(super) fn record_timeout(&mut self, key: u64) {
+        // Keys that never return would otherwise stay for ever.
+        if self.silent.len() == MAX_SILENT_KEYS {
+            self.forget_timeouts();
+        }
+        self.silent.insert(key);
+    }
+
+    /// Records that the destination has answered for a key. Call `refresh_key` afterwards.
+    #[inline]
+    pub(super) fn record_answer(&mut self, key: u64) {
+        if !self.silent.is_empty() {
+            self.silent.remove(&key);
+        }
+    }
+
+    pub(super) fn forget_timeouts(&mut self) {
+        self.silent = FxHashSet::default();
+    }
+
     /// Returns whether further rows of this key stay on disk.
     pub(super) fn is_skipped(&self, key: u64) -> bool {
         self.table.get(&key).is_some_and(|key| {
@@ -368,6 +401,7 @@ impl RouteCore {
     pub(super) fn refresh_key(&mut self, id: u64, now: Instant) {
         let is_one_per_key = self.sink.allows_one_per_key(&self.settings);
         let keys = &mut self.keys;
+        let is_silent = keys.is_silent(id);
         let Some(key) = keys.table.get_mut(&id) else {
             return;
         };
@@ -376,15 +410,15 @@ impl RouteCore {
         let sendable = if is_busy || key.is_backing_off(now) {
             None
         } else {
-            let first = key.first_in_memory();
-            first.map(|index| self.entries[index].rank())
+            key.first_in_memory().map(|index| &self.entries[index])
         };
         let deadline = key.state.deadline();
         // Failing keys have a queue of their own, which takes turns with the other messages.
-        let (in_order, due_retry) = if key.is_failing() {
-            (None, deadline.zip(sendable))
+        let (in_order, due_retry) = if is_silent || key.is_failing() {
+            let place = |first: &Entry| (deadline.unwrap_or(first.admitted_at), first.rank());
+            (None, sendable.map(place))
         } else {
-            (sendable, None)
+            (sendable.map(Entry::rank), None)
         };
         let needed = key.row_to_refill();
         let retry_row = key.row_to_retry(now);

@@ -9,7 +9,12 @@
 //! A destination may confirm the later message before it refuses the earlier one, as RabbitMQ does.
 //! The messages of a key that are in flight therefore form a list, and a confirmation is *deferred*
 //! until the messages before it have their outcomes.
+//!
+//! A destination may also discard a message without an answer, as AWS IoT Core does above its rate.
+//! That shows only when the connection is replaced. Until then, the route finishes all but the newest
+//! confirmed message of the key, which is enough to make that one arrive last.
 
+use std::iter::successors;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,8 +27,8 @@ use crate::engine::settings::{Ordering, RouteSettings};
 use crate::message::id::MessageId;
 use crate::message::outcome::Outcome;
 
-/// How long a message in flight can defer the confirmations of later ones. A destination that takes
-/// longer is probably waiting for a slow consumer.
+/// How long a message in flight can defer the confirmations of later ones, except the newest. They
+/// occupy the windows of the source and the sink meanwhile.
 const DEFER_FOR: Duration = Duration::from_secs(1);
 
 /// The per-key lists of messages in flight. Their links are in each entry's [`SendOrder`].
@@ -114,6 +119,11 @@ impl Entry {
             && !sink.allows_one_per_key(settings)
     }
 
+    /// Returns whether the route may send the message again to restore the order.
+    const fn may_be_resent(&self) -> bool {
+        self.guarantee.resends() && !self.recalled
+    }
+
     /// Returns whether the route may give up this queued message, to make room or after its
     /// timeout. One that was accepted stays, because it is sent again if an earlier one is accepted
     /// after it.
@@ -134,35 +144,49 @@ impl RouteCore {
         }
     }
 
-    /// Handles the confirmations that have been deferred for too long.
+    /// Handles the confirmations that have been deferred for too long, except the newest of a key.
     pub(super) fn end_deferrals(&mut self, now: Instant) {
         if !std::mem::take(&mut self.send_lists.has_deferred) {
             return;
         }
-        let deferred_at = |entry: &Entry| {
-            // A queued entry can have a confirmation too, but that one has no time limit.
-            if !entry.order.is_linked {
-                return None;
+        let mut overdue = Vec::new();
+        for tail in self.send_lists.tails.values() {
+            let newest_first = successors(Some(*tail), |index| self.entries[*index].order.previous);
+            let mut deferred = newest_first.filter_map(|index| {
+                let accepted = self.entries[index].accepted.as_ref()?;
+                Some((index, accepted.at))
+            });
+            if deferred.next().is_some() {
+                self.send_lists.has_deferred = true;
             }
-            entry.accepted.as_ref().map(|accepted| accepted.at)
+            overdue.extend(deferred.filter(|(_, at)| *at + DEFER_FOR <= now));
+        }
+        for (index, _) in overdue.into_iter().rev() {
+            if let Some(accepted) = self.entries[index].accepted.take() {
+                self.handle_outcome(index, accepted.outcome, None, now);
+            }
+        }
+    }
+
+    /// Treats the messages with a deferred confirmation as having overtaken the unanswered ones,
+    /// because the connection has ended. A sink may resend those itself, and report only a success.
+    pub(super) fn requeue_deferred(&mut self, now: Instant) {
+        if !self.send_lists.has_deferred {
+            return;
+        }
+        let is_deferred = |entry: &Entry| {
+            entry.order.is_linked && entry.accepted.is_some() && entry.may_be_resent()
         };
-        for mut index in self.entries.select(|entry| deferred_at(entry).is_some()) {
-            match self.entries.get(index).and_then(deferred_at) {
-                Some(at) if at + DEFER_FOR <= now => {}
-                Some(_) => {
-                    self.send_lists.has_deferred = true;
-                    continue;
-                }
-                None => continue,
-            }
-            // Stop waiting for the unanswered messages, and find the first confirmed one.
-            while let Some(previous) = self.entries[index].order.previous {
-                match self.entries[previous].accepted {
-                    Some(_) => index = previous,
-                    None => self.send_lists.unlink(previous, &mut self.entries),
-                }
-            }
-            self.complete_deferred(Some(index), now);
+        for index in self.entries.select(is_deferred) {
+            self.leave_sink(index, true, now);
+            let entry = &mut self.entries[index];
+            entry.has_overtaken = true;
+            let Entry { key, seq, .. } = *entry;
+            let key = self.keys.get_or_add(key, &self.entries, &self.window);
+            let seq = key.overtaken.map_or(seq, |later| later.seq.max(seq));
+            key.overtaken = Some(Overtaking { seq, at: now });
+            key.state.settle();
+            self.enqueue(index, now);
         }
     }
 
@@ -174,11 +198,11 @@ impl RouteCore {
         }
         let may_resend = (self.sink.has_ordered_destination(&self.settings)
             || self.settings.ordering != Ordering::None)
-            && entry.guarantee.resends()
-            && !entry.recalled;
+            && entry.may_be_resent();
         let key_id = entry.key;
         let seq = entry.seq;
-        let was_unconfirmed = entry.was_unconfirmed;
+        // A pipelined destination that answered a later message first has passed over this one.
+        let may_be_known = entry.was_unconfirmed && self.sink.allows_one_per_key(&self.settings);
         let Some(key) = self.keys.table.get_mut(&key_id) else {
             return;
         };
@@ -195,7 +219,7 @@ impl RouteCore {
                 later.clock = self.clock.elapsed;
                 // A destination that discards duplicates must not discard this copy, unless it may
                 // have had the earlier message all along.
-                if !was_unconfirmed {
+                if !may_be_known {
                     Arc::make_mut(&mut later.envelope).id = MessageId::next_replay();
                 }
             }

@@ -6,7 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::sources::{Source, Sources};
+use super::spool_policy::SPOOL_AFTER;
 use super::{RouteCore, SinkState};
+use crate::engine::ConnectionState;
 use crate::engine::settings::{Overflow, RouteSettings};
 
 /// How long the destination may be disconnected before the route suspends its sources.
@@ -88,7 +90,7 @@ impl RouteSettings {
         if self.spool.takes_late() {
             return !is_store_failing;
         }
-        matches!(self.overflow, Overflow::DropNewest | Overflow::DropOldest)
+        self.drains_source || matches!(self.overflow, Overflow::DropNewest | Overflow::DropOldest)
     }
 }
 
@@ -101,6 +103,16 @@ impl RouteCore {
         self.change_connection(|core| core.controls.hold = reason, now);
     }
 
+    /// Returns whether the destination is down, and the route spools all that its source offers so
+    /// that its `timeout` [covers the wait](RouteSettings::drains_source).
+    pub(super) fn is_draining_source(&self, now: Instant) -> bool {
+        self.settings.drains_source
+            && self.settings.can_spool
+            && self.outage.has_been_down_for(SPOOL_AFTER, now)
+            && !self.is_stopped()
+            && !self.calls.is_failing()
+    }
+
     /// Applies a change after which the destination may count as connected, or no longer.
     fn change_connection(&mut self, change: impl FnOnce(&mut Self), now: Instant) {
         self.advance_clock(now);
@@ -111,6 +123,9 @@ impl RouteCore {
         }
         if !self.is_connected() {
             self.outage.disconnected_at = Some(now);
+            if self.sink.connection != ConnectionState::Connected {
+                self.requeue_deferred(now);
+            }
             return;
         }
         self.outage.disconnected_at = None;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::engine::call_limit::{CallLimit, CallResult, OpenCall, TimeoutCause};
+use crate::engine::call_limit::{CallLimit, CallResult, CallRoom, OpenCall, TimeoutCause};
 use crate::engine::sink::DeliveryId;
 
 /// The deliveries that have no reply yet, with their deadlines.
@@ -18,14 +18,21 @@ pub(super) struct PendingReplies {
 }
 
 impl PendingReplies {
-    pub(super) const fn has_room(&self) -> bool {
-        self.limit.room() > 0
+    /// Returns the room for further calls. `None` if no call is open, so that any may start.
+    pub(super) fn room(&self, max_in_flight: usize) -> Option<CallRoom> {
+        (!self.calls.is_empty()).then(|| self.limit.room(max_in_flight))
     }
 
     /// Adds a call, and returns its deadline.
-    pub(super) fn start(&mut self, id: DeliveryId, timeout: Duration, now: Instant) -> Instant {
+    pub(super) fn start(
+        &mut self,
+        id: DeliveryId,
+        timeout: Duration,
+        is_silent: bool,
+        now: Instant,
+    ) -> Instant {
         let deadline = now + timeout;
-        let call = self.limit.start(timeout, now);
+        let call = self.limit.start(timeout, is_silent, now);
         self.calls.insert(id, (call, deadline));
         deadline
     }

@@ -39,6 +39,8 @@ pub(crate) struct Source {
     /// The number of entries that refer to this source.
     pub(super) entries: usize,
     window_use: WindowUse,
+    /// Whether the source has reported that it could send more without an acknowledgement.
+    has_room: bool,
     acks: Vec<Ack>,
     /// Whether the source has something new to poll.
     is_notified: bool,
@@ -240,6 +242,16 @@ impl Sources {
     /// Records the size of a source's window while that is full.
     pub(crate) fn set_full_window(&mut self, id: SourceId, size: Option<usize>) {
         self.slab[id].window_use.known_full = size;
+    }
+
+    pub(crate) fn set_has_room(&mut self, id: SourceId, has_room: bool) {
+        self.slab[id].has_room = has_room;
+    }
+
+    /// Returns whether some sources wait for acknowledgements, and all of those could send more.
+    pub(super) fn have_room(&self) -> bool {
+        let mut waiting = self.iter().filter(|source| source.entries > 0).peekable();
+        waiting.peek().is_some() && waiting.all(|source| source.has_room)
     }
 
     /// Samples the window of each source, and returns the total size of those that stay full.

@@ -76,6 +76,7 @@ impl RouteCore {
         }
         self.spool_policy.record_delay(delay, now);
         let is_draining = self.controls.phase == Phase::Draining;
+        let is_draining_source = self.is_draining_source(now);
         let describe = |entry: &Entry| UnspooledMessage {
             when_slow: self.sources.when_slow(entry),
             age: now - entry.admitted_at,
@@ -84,7 +85,9 @@ impl RouteCore {
             is_lost_at_exit: is_draining && !entry.redelivers(),
             is_only_copy: self.settings.spools_only_copies
                 && entry.envelope.is_fire_and_forget(entry.source.is_some()),
-            blocks_others: self.keys.blocks_others(entry) || unanswered.contains(&entry.key),
+            blocks_others: is_draining_source
+                || self.keys.blocks_others(entry)
+                || unanswered.contains(&entry.key),
         };
         let needs_row = |entry: &Entry| {
             // `report` replaces most of the messages that it holds, which is not worth a write.

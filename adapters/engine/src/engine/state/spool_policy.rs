@@ -93,6 +93,7 @@ pub(super) struct UnspooledMessage {
     /// Whether the route [writes it when late](crate::engine::RouteSettings::spools_only_copies)
     /// because no source has a copy.
     pub(super) is_only_copy: bool,
+    /// Whether it keeps the route from reaching messages that must not wait for it.
     pub(super) blocks_others: bool,
 }
 

@@ -2,6 +2,9 @@
 
 use std::collections::VecDeque;
 
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng};
+
 use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -391,14 +394,67 @@ async fn later_messages_are_sent_again_only_if_the_refused_one_is_accepted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_message_defers_later_confirmations_only_briefly() {
+async fn slow_message_defers_only_the_newest_confirmation_for_long() {
     let mut route = Route::new(|_| {});
-    route.send("a", 1..=2);
+    route.send("a", 1..=3);
     let sent = route.take().await;
-    route.sink.complete([(sent[1].id, Outcome::Accepted)]);
-    sleep(SECOND * 2).await;
+    let later = sent[1..].iter().map(|sent| (sent.id, Outcome::Accepted));
+    route.sink.complete(later);
+    sleep(SECOND * 20).await;
     let acks = [(2, AckAction::Acknowledge, Outcome::Accepted)];
     assert_eq!(route.acks().await, acks);
+    route.sink.complete([(sent[0].id, Outcome::Accepted)]);
+    assert_eq!(route.acks().await.len(), 2);
+    assert!(route.take().await.is_empty());
+}
+
+/// The destination discards messages without an answer, and also those whose ID it knows.
+#[tokio::test(start_paused = true)]
+async fn newest_message_arrives_last_after_others_were_passed_over() {
+    for seed in 0..40 {
+        let mut random = StdRng::seed_from_u64(seed);
+        let sink_resends = random.random_bool(0.5);
+        let mut route = Route::new(|_| {});
+        let mut known = Vec::new();
+        let mut arrived = Vec::new();
+        let mut unanswered: Vec<Delivery> = Vec::new();
+        for second in 0..200 {
+            if second < 30 {
+                route.send(["a", "b"][usize::from(second % 2)], [second]);
+            }
+            let mut sent = Vec::new();
+            if second % 20 == 19 && !unanswered.is_empty() {
+                route.sink.set_state(disconnected());
+                sent = std::mem::take(&mut unanswered);
+                if !sink_resends {
+                    let lost = sent.drain(..).map(|sent| (sent.id, Outcome::Indeterminate));
+                    route.sink.complete(lost);
+                }
+                route.sink.set_state(ConnectionState::Connected);
+            }
+            sent.extend(route.take_within(SECOND / 10).await);
+            for delivery in sent {
+                if second < 45 && random.random_bool(0.3) {
+                    unanswered.push(delivery);
+                    continue;
+                }
+                if !known.contains(&delivery.envelope.id) {
+                    known.push(delivery.envelope.id);
+                    arrived.push(delivery.envelope.payload[0]);
+                }
+                route.sink.complete([(delivery.id, Outcome::Accepted)]);
+            }
+            sleep(SECOND).await;
+        }
+        assert!(
+            (0..30).all(|number| arrived.contains(&number)),
+            "seed {seed}"
+        );
+        let last = |key| arrived.iter().rfind(|number| *number % 2 == key).copied();
+        assert_eq!([last(0), last(1)], [Some(28), Some(29)], "seed {seed}");
+        assert_eq!(route.acks().await.len(), 30, "seed {seed}");
+        assert_eq!(route.engine.counters().difference(), 0);
+    }
 }
 
 #[tokio::test(start_paused = true)]

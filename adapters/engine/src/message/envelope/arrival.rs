@@ -57,6 +57,15 @@ impl Envelope {
         self.backdate_arrival(Duration::ZERO);
     }
 
+    /// Makes a `timeout` count from the time at which the source stored the message, in nanoseconds
+    /// since the Unix epoch. A time in the future has no effect.
+    pub fn set_storage_time(&mut self, unix_nanos: u64) {
+        // The spool would otherwise derive the arrival from the age.
+        self.pin_arrival();
+        let millis = self.arrival_nanos() / NANOS_PER_MILLI;
+        self.prior_age = Duration::from_millis(millis.saturating_sub(unix_nanos / NANOS_PER_MILLI));
+    }
+
     /// Pins the arrival time at `age` before `received_at`, unless it is already pinned.
     pub fn backdate_arrival(&mut self, age: Duration) {
         if self.arrival.is_none() {

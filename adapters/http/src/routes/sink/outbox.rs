@@ -40,7 +40,7 @@ struct Selection {
     /// Their size, with a separator after each.
     bytes: usize,
     is_full: bool,
-    /// The keys of which a message was skipped for its target.
+    /// The keys of which a message was skipped.
     skipped: FxHashSet<u64>,
     /// Whether the caller has held a message back. It may decide otherwise the next time.
     is_provisional: bool,
@@ -87,8 +87,17 @@ impl Outbox {
     }
 
     /// Returns how many more messages it takes to fill `requests` requests.
-    pub(super) fn room(&self, requests: usize) -> usize {
-        (requests * self.max_messages).saturating_sub(self.queue.len())
+    /// If those are `reserved`, the messages of silent keys cannot fill them.
+    pub(super) fn room(&self, requests: usize, reserved: bool) -> usize {
+        let mut queued = self.queue.len();
+        if reserved {
+            let silent = self
+                .queue
+                .iter()
+                .filter(|(message, _)| message.is_key_silent);
+            queued -= silent.count();
+        }
+        (requests * self.max_messages).saturating_sub(queued)
     }
 
     pub(super) fn push(&mut self, delivery: Delivery, target: Uri) {
@@ -139,6 +148,7 @@ impl Outbox {
             }
             if !may_send(delivery) {
                 next.is_provisional = true;
+                next.skipped.extend(self.is_ordered.then_some(delivery.key));
                 continue;
             }
             let first = next.positions.first().map(|first| &self.queue[*first].1);

@@ -153,7 +153,8 @@ impl Sender {
             return None;
         }
         let timeout = self.client.server.request_timeout;
-        Some(self.calls.lock().start(timeout, Instant::now()))
+        let is_silent = messages.iter().any(|message| message.is_key_silent);
+        Some(self.calls.lock().start(timeout, is_silent, Instant::now()))
     }
 
     /// Ends a call. If it has timed out, adds the remedy to its `failure`.
@@ -248,6 +249,9 @@ impl Sender {
         let mut result = self.attempt(target, messages).await;
         if let Some(call) = call {
             self.end_call(call, result.as_mut().err());
+            if result.as_ref().is_err_and(|failure| failure.has_timed_out) {
+                self.completer.record_timeout(messages);
+            }
         }
         result
     }

@@ -108,6 +108,7 @@ impl<'a, 's> Assignment<'a, 's> {
         loop {
             let handle = &mut self.source.handle;
             self.partitions.feed(self.topics, handle, Instant::now());
+            handle.report_room(!self.partitions.has_waiting_records());
             self.start_fetches(false);
             tokio::select! {
                 _ = checks.tick(), if !self.idle.is_empty() => self.start_fetches(true),

@@ -208,6 +208,11 @@ impl Partitions {
         }
     }
 
+    /// Returns whether fetched records wait for room in the route.
+    pub(super) fn has_waiting_records(&self) -> bool {
+        self.states.values().any(|state| state.fetched.is_some())
+    }
+
     /// Passes the next records to the route, unless it has a backlog.
     pub(super) fn feed(&mut self, topics: &Topics, handle: &mut SourceHandle, now: Instant) {
         if handle.backlog() > 0 {

@@ -173,6 +173,8 @@ pub(crate) struct BoundConsumer {
     pub(crate) longest_wait: Duration,
     /// Maximum number of deliveries, or `None` for no limit.
     pub(crate) max_deliver: Option<u64>,
+    /// The most unacknowledged messages of all readers, or `None` for no limit.
+    pub(crate) max_ack_pending: Option<u64>,
     /// The largest `max_bytes` that a pull request may have. With 0, no request has one.
     pub(crate) max_request_bytes: usize,
     /// The most messages that one pull request may ask for, or can bring.
@@ -717,6 +719,7 @@ fn to_bound_consumer(
         ack_wait,
         longest_wait,
         max_deliver: max_deliver.filter(|max_deliver| *max_deliver > 0),
+        max_ack_pending: actual.get("max_ack_pending").and_then(Value::as_u64),
         max_request_bytes,
         max_batch: max_batch(actual),
         max_expires: max_expires(actual),
@@ -764,6 +767,7 @@ pub(crate) async fn create_watch_consumer(
         ack_wait: Duration::from_secs(30),
         longest_wait: Duration::from_secs(30),
         max_deliver: None,
+        max_ack_pending: None,
         max_request_bytes: usize::MAX,
         max_batch: max_batch(self::config(&created)),
         max_expires: max_expires(self::config(&created)),

@@ -186,6 +186,7 @@ impl StreamSource {
                     ack_subject.timestamp ^ self.id_salt,
                     ack_subject.stream_seq,
                 );
+                converted.envelope.set_storage_time(ack_subject.timestamp);
             }
             self.received.push((ack_subject.stream_seq, converted));
         }

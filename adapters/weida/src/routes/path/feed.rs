@@ -152,7 +152,15 @@ impl Feed {
 
     /// Returns whether the reader leaves the writer's messages at their source during an outage.
     pub(super) fn waits_in_outage(&self) -> bool {
-        self.when_slow == WhenSlow::Wait && self.reader.route.settings().overflow == Overflow::Block
+        let settings = self.reader.route.settings();
+        // Only a pause suspends such a reader.
+        let takes_all = settings.drains_source && !self.target.source.is_suspended();
+        self.when_slow == WhenSlow::Wait && settings.overflow == Overflow::Block && !takes_all
+    }
+
+    /// Passes on whether the writer's source could send more without an acknowledgement.
+    pub(super) fn report_room(&mut self, has_room: bool) {
+        self.target.source.report_room(has_room);
     }
 
     /// Returns what a direct route from the writer's source would do with a late message.

@@ -528,7 +528,11 @@ impl PathSink {
     fn tick(&mut self) {
         self.ticks += 1;
         let now = Instant::now();
-        self.feeds.iter_mut().for_each(|feed| feed.tick(now));
+        let has_room = self.batch.is_empty() && self.sink.has_source_room();
+        for feed in self.feeds.iter_mut() {
+            feed.tick(now);
+            feed.report_room(has_room);
+        }
         self.adjust_pace();
         self.feeds.mark_all();
         if self.ticks.is_multiple_of(TICKS_PER_SECOND) {

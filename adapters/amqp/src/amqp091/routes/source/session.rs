@@ -158,6 +158,9 @@ impl<'a> ConsumeSession<'a> {
                 return Ok(end);
             }
             let accepts_deliveries = self.accepts_deliveries();
+            let prefetch = self.source.prefetch_at(self.connection.pace());
+            let has_room = self.unacked.len() < usize::from(prefetch);
+            self.source.handle.report_room(has_room);
             let deadline = match self.phase {
                 Phase::Finishing(deadline) => deadline,
                 Phase::Consuming if accepts_deliveries => self.source.position.deadline(),

@@ -38,7 +38,7 @@ impl Sender {
             while outage.is_none()
                 && !self.completer.is_paused()
                 && requests.len() < width
-                && (requests.is_empty() || self.calls.lock().room() > 0)
+                && (requests.is_empty() || self.calls.lock().room(usize::MAX).any > 0)
                 && let Some(part) = untried.pop_front()
             {
                 let call = self.start_call(part);

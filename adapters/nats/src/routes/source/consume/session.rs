@@ -219,6 +219,7 @@ impl<'a> ConsumerSession<'a> {
             self.send_acks(now).await?;
             self.recall_if_needed(now);
             phase = self.advance(phase, now).await?;
+            self.report_room();
             if let Some(until) = self.drain_until {
                 let is_done =
                     matches!(phase, Phase::Idle { .. }) && self.consumer.pending.is_empty();
@@ -263,6 +264,17 @@ impl<'a> ConsumerSession<'a> {
                 }
             }
         }
+    }
+
+    /// Tells the route whether the server would deliver more without an acknowledgement.
+    fn report_room(&mut self) {
+        let consumer = &mut *self.consumer;
+        let held = consumer.source.outstanding() as u64;
+        let is_below_limit = held < consumer.spec.in_flight.into()
+            && self.bound.max_ack_pending.is_none_or(|max| held < max);
+        // Other readers may hold the rest of the limit.
+        let is_shared = consumer.is_shared == Some(true);
+        consumer.source.report_room(is_below_limit && !is_shared);
     }
 
     /// Takes undelivered messages back from the route when it is suspended or the drain has timed

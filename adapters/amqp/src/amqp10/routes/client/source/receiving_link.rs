@@ -176,6 +176,9 @@ impl<'a> ReceivingLink<'a> {
             }
             self.send_replies(connection, now);
             connection.machine().set_full(self.is_full());
+            // Credit is renewed in batches, so half of the window may be all that the peer has.
+            let has_credit = self.unsettled.len() < self.prefetch.window() as usize / 2;
+            self.source.report_room(has_credit && !self.is_full());
             let is_idle = self.state == ReceiveState::Suspended
                 && self.source.outstanding() == 0
                 && self.replies.len() == 0;
