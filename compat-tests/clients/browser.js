@@ -30,7 +30,7 @@ async function screenshot(name, page, fullPage = false) {
 }
 
 /** Starts Chromium. `open` loads the dashboard at `base`, and its pages add their errors to `errors`. */
-async function launch(base) {
+async function launch(base, fragment = "") {
   // Block all other hosts, as on a machine without a network.
   const args = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"];
   const browser = await chromium.launch({ executablePath: browserPath, args });
@@ -48,7 +48,7 @@ async function launch(base) {
     page.on("request", (request) => {
       if (!request.url().startsWith(`${base}/`) && !request.url().startsWith("data:")) errors.push(`external request: ${request.url()}`);
     });
-    await page.goto(`${base}/`);
+    await page.goto(`${base}/${fragment}`);
     return page;
   };
   return { browser, errors, open };

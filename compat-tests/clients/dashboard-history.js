@@ -1,11 +1,11 @@
-// Browser test of a gateway without a token, after an outage of its broker `cloud` and a restart.
-// Usage: dashboard-history.js URL BACKLOG LOST SHORTEST_SECONDS
+// Browser test of a gateway after an outage of its broker `cloud` and a restart.
+// Usage: dashboard-history.js URL TOKEN BACKLOG LOST SHORTEST_SECONDS
 "use strict";
 
 const assert = require("node:assert/strict");
 const { assertAccessible, assertNoOverflow, launch, passed, run, screenshot } = require("./browser.js");
 
-const [base, backlog, lost, shortest] = process.argv.slice(2);
+const [base, token, backlog, lost, shortest] = process.argv.slice(2);
 
 async function assertOutageIsListed(page) {
   const outage = page.getByRole("region", { name: "Past alarms and starts" }).locator("tr", { hasText: "broker down: cloud" });
@@ -20,7 +20,7 @@ async function assertOutageIsListed(page) {
 }
 
 run(async () => {
-  const { browser, errors, open } = await launch(base);
+  const { browser, errors, open } = await launch(base, `#token=${token}`);
   for (const [name, theme, width] of [["light", "light", 1280], ["dark", "dark", 1280], ["small", "light", 390]]) {
     const page = await open(theme, width, 900);
     await assertOutageIsListed(page);
@@ -45,7 +45,7 @@ run(async () => {
   const heights = await page.evaluate(async () => {
     const { areaChart } = await import("/dashboard/chart.js");
     const draw = (values) => {
-      const frame = { width: 600, height: 200, unit: 14, step: 1, sampleCount: 0, points: 120 };
+      const frame = { width: 600, height: 200, unit: 14, step: 1, sampleCount: 0, points: 120, known: 120 };
       const chart = document.body.appendChild(areaChart({ ...frame, sides: [{ series: [{ name: "received", values }] }] }));
       const isFilled = chart.querySelector(".area").isPointInFill(new DOMPoint(550, 140));
       chart.remove();
@@ -56,15 +56,6 @@ run(async () => {
   });
   assert.deepEqual(heights, [[true, null], [true, "peak 5,000"]]);
   passed("a spike is labeled, and does not flatten a chart");
-
-  for (const name of ["Pause", "Start tap", "Try", "Publish"])
-    assert.ok(await page.getByRole("button", { name, exact: true }).isDisabled(), name);
-  await page.getByRole("button", { name: "24 h" }).click();
-  await page.getByRole("complementary").getByText("Read-only").waitFor();
-  await page.getByRole("button", { name: "How to enable actions" }).click();
-  await page.getByRole("dialog").getByText('token_file = "admin_token"').waitFor();
-  await assertAccessible(page, "the help for a read-only dashboard");
-  passed("without a token, the dashboard is read-only and says how to change that");
 
   assert.deepEqual(errors, []);
   await browser.close();

@@ -1,4 +1,4 @@
-// Browser test of the dashboard, in Chromium. Usage: dashboard.js URL TOKEN DEMO_URL
+// Browser test of the dashboard, in Chromium. Usage: dashboard.js URL TOKEN DEMO_LINK
 // Prints each check that passed, and exits at the first failure.
 "use strict";
 
@@ -189,14 +189,13 @@ async function main() {
   await page.locator("pre", { hasText: "jammed" }).waitFor();
   await page.keyboard.press("Escape");
   await deadLetter.getByRole("button", { name: "Replay" }).click();
-  await page.getByText("Message queued for replay.").waitFor();
   // The broker rejects the message again.
+  await page.getByText("The replay failed for 1 message of reports").waitFor();
   await page.getByRole("region", { name: "Dead letters", exact: true }).locator("tr[data-key='reports.1']").waitFor();
   await page.getByRole("region", { name: "Dead letters by reason" }).getByRole("button", { name: "Replay 1" }).click();
-  await page.getByText("Messages queued for replay: 1.").waitFor();
+  await page.locator("tr[data-key='reports.2']").waitFor();
   passed("a dead letter is viewed and replayed, alone and with its group");
 
-  await page.locator("tr[data-key='reports.2']").waitFor();
   const [{ error }] = (await api("deadletters")).items;
   await page.locator("main").getByText(error).waitFor();
   assert.equal(await page.locator("main").getByText(error).count(), 1);
@@ -286,7 +285,7 @@ async function main() {
   await demoPage.getByRole("button", { name: "Pause" }).click();
   await demoPage.getByRole("button", { name: "Resume" }).click();
   await demoPage.getByText("Resumed route plant-to-mqtt.").waitFor();
-  passed("the demo's buttons work without a token");
+  passed("the demo's buttons work after its link has signed in");
   await browser.close();
 }
 

@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | Endpoints and their description | `handlers`, [`description`], `problem`, `paging` |
 //! | Dashboard | `dashboard` |
-//! | Authentication and roles | `access`, `recipient` |
+//! | Authentication and roles | `access`, `summary`, `recipient` |
 //! | Connections and TLS | `listener`, `socket`, `tls` |
 //! | Actions that outlive their connection | `pending_actions` |
 //!
@@ -30,6 +30,7 @@ pub(crate) mod problem;
 pub(crate) mod recipient;
 mod requests;
 mod socket;
+mod summary;
 mod tls;
 
 use std::io;
@@ -42,7 +43,7 @@ use std::time::Duration;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
 use axum::middleware::{from_fn, from_fn_with_state};
-use axum::routing::{delete, get, post, put};
+use axum::routing::{MethodRouter, delete, get, post, put};
 use axum::{Extension, Router};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -51,8 +52,6 @@ use weida_engine::{Reason, remedy};
 use weida_net::ServerTls;
 
 pub use self::access::AccessControl;
-#[cfg(feature = "demo")]
-pub(crate) use self::access::DemoAccess;
 pub(crate) use self::handlers::dry_run::TestMessage;
 pub(crate) use self::handlers::process::Status;
 pub use self::openapi::description;
@@ -64,6 +63,7 @@ use self::handlers::{
 use self::listener::{AdminListener, AdminSocket, ClientInfo};
 use self::problem::Problem;
 use self::socket::SocketFile;
+use self::summary::Summary;
 use crate::config::{self, Role};
 use crate::monitor::GatewayState;
 use crate::storage::log::is_full_or_read_only;
@@ -247,30 +247,64 @@ impl Drop for AdminServer {
     }
 }
 
+/// Returns the endpoints that show states and counters to an anonymous caller, and everything to the
+/// role `view`.
+fn summary_endpoints() -> Router<Arc<GatewayState>> {
+    let reduced = |handler: MethodRouter<Arc<GatewayState>>, summary: &'static Summary| {
+        handler.layer(from_fn_with_state(summary, summary::apply))
+    };
+    Router::new()
+        .route("/api/v1/openapi.json", get(openapi::openapi))
+        .route(
+            "/api/v1/status",
+            reduced(get(process::status), &summary::STATUS),
+        )
+        .route(
+            "/api/v1/listeners",
+            reduced(get(listeners::list), &summary::LISTENERS),
+        )
+        .route(
+            "/api/v1/listeners/{name}",
+            reduced(get(listeners::get), &summary::LISTENER),
+        )
+        .route(
+            "/api/v1/brokers",
+            reduced(get(brokers::list), &summary::BROKERS),
+        )
+        .route(
+            "/api/v1/brokers/{name}",
+            reduced(get(brokers::get), &summary::BROKER),
+        )
+        .route(
+            "/api/v1/routes",
+            reduced(get(routes::list), &summary::ROUTES),
+        )
+        .route(
+            "/api/v1/routes/{name}",
+            reduced(get(routes::get), &summary::ROUTE),
+        )
+        .route(
+            "/api/v1/queues",
+            reduced(get(queues::list), &summary::QUEUES),
+        )
+        .route("/api/v1/topology", get(topology::topology))
+        .route("/api/v1/history", get(history::history))
+        .route("/api/v1/events", get(events::events))
+}
+
 /// Returns the endpoints that require the role `view`.
 fn view_endpoints() -> Router<Arc<GatewayState>> {
     Router::new()
-        .route("/api/v1/openapi.json", get(openapi::openapi))
-        .route("/api/v1/status", get(process::status))
         .route("/api/v1/config", get(process::config))
         .route("/api/v1/identity", get(process::identity))
         .route("/api/v1/retire", get(process::retirement))
-        .route("/api/v1/topology", get(topology::topology))
-        .route("/api/v1/history", get(history::history))
-        .route("/api/v1/listeners", get(listeners::list))
-        .route("/api/v1/listeners/{name}", get(listeners::get))
-        .route("/api/v1/brokers", get(brokers::list))
         .route("/api/v1/peers", get(peers::list))
         .route("/api/v1/sites", get(peers::sites))
         .route("/api/v1/sites/unknown", get(peers::unknown_keys))
-        .route("/api/v1/brokers/{name}", get(brokers::get))
-        .route("/api/v1/routes", get(routes::list))
-        .route("/api/v1/routes/{name}", get(routes::get))
         .route("/api/v1/deadletters", get(dead_letter::list))
         .route("/api/v1/deadletters:groups", get(dead_letter::groups))
         .route("/api/v1/deadletters/{id}", get(dead_letter::get))
         .route("/api/v1/spools", get(spools::list))
-        .route("/api/v1/queues", get(queues::list))
         .route("/api/v1/sessions", get(sessions::list))
         .route("/api/v1/sessions/{id}", get(sessions::get))
         .route(
@@ -279,7 +313,6 @@ fn view_endpoints() -> Router<Arc<GatewayState>> {
         )
         .route("/api/v1/bans", get(bans::list))
         .route("/api/v1/refusals", get(events::refusals))
-        .route("/api/v1/events", get(events::events))
 }
 
 /// Returns the endpoints that require the role `operate`.
@@ -319,8 +352,8 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
     let probes = Router::new()
         .route("/livez", get(probes::livez))
         .route("/readyz", get(probes::readyz))
-        .route("/availablez", get(probes::availablez))
-        .route("/metrics", get(probes::metrics));
+        .route("/availablez", get(probes::availablez));
+    let metrics = Router::new().route("/metrics", get(probes::metrics));
     let view = view_endpoints();
     let operate = operate_endpoints();
     let admin = Router::new()
@@ -341,7 +374,9 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
     let own_ids = Arc::from(own_ids.unwrap_or_default());
     access
         .guard_probes(&state, probes)
+        .merge(access.guard_metrics(&state, metrics))
         .merge(dashboard_files)
+        .merge(access.guard_summaries(&state, summary_endpoints()))
         .merge(access.guard(&state, Role::View, view))
         .merge(access.guard(&state, Role::Operate, operate))
         .merge(access.guard(&state, Role::Admin, admin))

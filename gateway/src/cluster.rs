@@ -102,9 +102,10 @@ impl Cluster {
     ) -> Result<DrainReport, RunError> {
         if self.settings.standalone_store.exists() {
             return Err(RunError::storage(format!(
-                "{} may hold messages from before this gateway was in a cluster; run \
-                 `weida-gateway cluster import`, or move it away",
-                self.settings.standalone_store.display()
+                "{} may hold messages from before this gateway was in a cluster; run `{}`, or move \
+                 it away",
+                self.settings.standalone_store.display(),
+                crate::hints::command("cluster import")
             )));
         }
         let stop = host.stop.clone();

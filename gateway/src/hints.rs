@@ -1,18 +1,24 @@
 //! Adapts printed advice to the way in which this process was started.
 //!
 //! Advice is written in many crates, none of which knows the configuration file. It has a command
-//! in backticks, as in `` `weida-gateway routes list` ``, and the log, the alarms and the terminal
-//! pass it through [`complete`] or [`remedy`]. Advice that is about another gateway leaves out the
-//! program's name, so that its command does not get this gateway's options.
+//! in backticks, as in `` `weida-gateway routes list` ``, and is passed through [`complete`] or
+//! [`remedy`]. Advice that is about another gateway leaves out the program's name, so that its
+//! command does not get this gateway's options.
+//!
+//! Only remedies and help texts are completed, and each value in their commands is a [`word`]. An
+//! error or a log field can quote a client or a server, whose text must not become a command that is
+//! ready to paste. A message that names a command builds it with [`command`].
 
 use std::borrow::Cow;
 use std::path::Path;
 
 use parking_lot::RwLock;
 use weida_engine::adapter::setup::shell_word;
+use weida_engine::message::untrusted::is_printable;
 
 const PROGRAM: &str = "weida-gateway";
 const QUOTED_START: &str = "`weida-gateway ";
+const CONFIG_OPTION: &str = " --config ";
 
 /// The commands that have no `--url`.
 const LOCAL_COMMANDS: [&str; 8] = [
@@ -76,8 +82,29 @@ pub(crate) fn sudo_prefix() -> &'static str {
     CURRENT.read().sudo_prefix()
 }
 
-/// Adds the options of this process's gateway to each command in `text`. Under `bridge`, it also
-/// replaces each unambiguous key of a configuration file with its flag, or points to `--print`.
+/// Quotes a value for a command. The result has nothing that could end the command's backticks, or be
+/// taken for its `--config`.
+pub(crate) fn word(value: &str) -> String {
+    let is_safe = |symbol| symbol != '`' && is_printable(symbol);
+    if value.chars().all(is_safe) && !value.contains(CONFIG_OPTION) {
+        return shell_word(value);
+    }
+    let escape = |byte: u8| match byte {
+        b'/' | b'.' | b'-' | b'_' => char::from(byte).to_string(),
+        _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
+        _ => format!("\\x{byte:02x}"),
+    };
+    format!("$'{}'", String::from_iter(value.bytes().map(escape)))
+}
+
+/// Under `bridge`, replaces each unambiguous key of a configuration file in a message with its flag,
+/// or points to `--print`.
+pub(crate) fn explain(text: &str) -> Cow<'_, str> {
+    CURRENT.read().explain(text.into())
+}
+
+/// Like [`explain`], and adds the options of this process's gateway to each command. `text` must be
+/// the gateway's own advice.
 pub(crate) fn complete(text: &str) -> Cow<'_, str> {
     CURRENT.read().complete(text)
 }
@@ -101,7 +128,7 @@ impl Invocation {
     };
 
     pub(crate) fn set_config(&mut self, file: Option<&Path>) {
-        self.config = file.map(|file| shell_word(&file.to_string_lossy()));
+        self.config = file.map(|file| word(&file.to_string_lossy()));
     }
 
     pub(crate) fn command(&self, arguments: &str) -> String {
@@ -110,7 +137,7 @@ impl Invocation {
             .any(|name| arguments.starts_with(name));
         // A command from the admin API has the path by which the gateway knows its file.
         let (bare, _) = arguments
-            .split_once(" --config ")
+            .split_once(CONFIG_OPTION)
             .unwrap_or((arguments, ""));
         let sudo = self.sudo_prefix();
         match (&self.connection, &self.config) {
@@ -126,7 +153,10 @@ impl Invocation {
     }
 
     fn complete<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        let text = self.complete_commands(text);
+        self.explain(self.complete_commands(text))
+    }
+
+    fn explain<'a>(&self, text: Cow<'a, str>) -> Cow<'a, str> {
         match &self.bridge_keys {
             Some(keys) if text.contains('`') => explain_keys(&text, keys).into(),
             Some(_) | None => text,
@@ -253,6 +283,27 @@ mod tests {
             "Run `weida-gateway tap up --url http://a:1` (not `weida`), or `weida-gateway check \
              --config '/a b.toml'`."
         );
+    }
+
+    #[test]
+    fn value_stays_one_word_of_its_command() {
+        let mut gateway = Invocation::PLAIN;
+        gateway.set_config(Some(Path::new("/g.toml")));
+        for (value, expected) in [
+            ("/jobs", "/jobs"),
+            ("/a; rm b", "'/a; rm b'"),
+            ("/a --config b", r"$'/a\x20--config\x20b'"),
+            ("`weida-gateway x`\n", r"$'\x60weida-gateway\x20x\x60\x0a'"),
+        ] {
+            let advice = format!("`weida-gateway queues delete {}`", word(value));
+            let served = gateway.complete(&advice);
+            assert_eq!(
+                served,
+                format!("`weida-gateway queues delete {expected} --config /g.toml`")
+            );
+            assert_eq!(Invocation::PLAIN.complete(&served), advice);
+            assert_eq!(gateway.explain((&*advice).into()), advice);
+        }
     }
 
     #[test]

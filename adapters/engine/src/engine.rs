@@ -264,9 +264,13 @@ impl Engine {
     fn with_limits(id: RouteId, store: Option<Arc<dyn RouteStore>>, limits: CoreLimits) -> Self {
         let now = Instant::now();
         let spool = store.as_ref().map(|store| store.recovered());
+        let mut core = RouteCore::new(id.clone(), spool, limits, now);
+        if let Some(arrival) = store.as_ref().and_then(|store| store.first_recovered_at()) {
+            core.set_oldest_row(arrival);
+        }
         Self(Arc::new(Inner {
             shared: Mutex::new(Shared {
-                core: RouteCore::new(id.clone(), spool, limits, now),
+                core,
                 filter: None,
                 requests: None,
                 source_state: (ConnectionState::Connected, now),

@@ -1,6 +1,6 @@
 //! Tests the dashboard in a real browser: 200 routes, problems, live rates and drops, tap and
 //! publish, the absence of external requests, keyboard navigation, small screens, contrast and past
-//! outages. The checks are in `clients/dashboard.js` and `clients/dashboard-history.js`.
+//! outages. The checks are in `clients/dashboard*.js`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -208,7 +208,40 @@ async fn the_dashboard_in_a_browser() {
     let demo = Gateway::quickstart(&["--demo"]).await;
 
     let url = format!("http://127.0.0.1:{admin}");
-    run_in_browser("dashboard.js", &[&url, TOKEN, &demo.admin]).await;
+    let token = std::fs::read_to_string(demo.path("data/admin_token")).unwrap();
+    let link = format!("{}/#token={}", demo.admin, token.trim_end());
+    run_in_browser("dashboard.js", &[&url, TOKEN, &link]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dashboard_does_what_was_confirmed_and_notices_a_frozen_gateway() {
+    let folder = tempfile::tempdir().unwrap();
+    let broker = free_port();
+    let _mosquitto = mosquitto(folder.path(), broker).await;
+    let config = |admin: &str| {
+        format!(
+            "gateway = {{ data_dir = 'data', allow_inline_secrets = true }}
+             admin = {{ bind = '127.0.0.1:0'{admin} }}
+             [[listener]]\nname = 'devices'\nprotocol = 'mqtt'\nbind = '127.0.0.1:0'
+             auth = ['anonymous']
+             [[acl]]\nprincipals = ['anonymous']\npublish = ['#']
+             [[broker]]\nname = 'plant'\nurl = 'mqtt://127.0.0.1:{broker}'
+             [[broker]]\nname = 'cloud'\nurl = 'mqtt://127.0.0.1:1'
+             [[route]]\nname = 'north-hall-pressure-sensors-of-line-7'
+             from = {{ broker = 'plant', topic = 'plant/#' }}\nto = {{ broker = 'plant', topic = 'copy' }}
+             [[route]]\nname = 'strict'\nfrom = {{ listener = 'devices', topic = 'strict' }}
+             transform = 'json.temp'\nto.broker = 'plant'
+             [[route]]\nname = 'stuck'\nfrom = {{ listener = 'devices', topic = 'stuck' }}
+             to.broker = 'cloud'"
+        )
+    };
+    let gateway = Gateway::run(&config(&format!(", token = '{TOKEN}'"))).await;
+    let tokenless = Gateway::run(&config("")).await;
+    let _sensor = publish(broker, "plant/7", "0.1").await;
+    let pid = gateway.process.pid().to_string();
+    let port = gateway.mqtt_port.to_string();
+    let arguments = [&gateway.admin, TOKEN, &pid, &port, &tokenless.admin];
+    run_in_browser("dashboard-operator.js", &arguments).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,7 +249,8 @@ async fn outage_is_on_the_overview_after_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let cloud = free_port();
     let config = format!(
-        "gateway = {{ name = 'plant-7', data_dir = 'data' }}\nadmin.bind = '127.0.0.1:0'
+        "gateway = {{ name = 'plant-7', data_dir = 'data', allow_inline_secrets = true }}
+         admin = {{ bind = '127.0.0.1:0', token = '{TOKEN}' }}
          [[listener]]\nname = 'devices'\nprotocol = 'mqtt'\nbind = '127.0.0.1:0'
          auth = ['anonymous']
          [[acl]]\nprincipals = ['anonymous']\npublish = ['#']
@@ -246,7 +280,7 @@ async fn outage_is_on_the_overview_after_a_restart() {
     gateway.restart().await;
 
     let url = format!("http://{}", gateway.admin_address());
-    run_in_browser("dashboard-history.js", &[&url, "12", "7", "4"]).await;
+    run_in_browser("dashboard-history.js", &[&url, TOKEN, "12", "7", "4"]).await;
 }
 
 /// Waits until the entry of the alarm `broker_down` meets a condition.

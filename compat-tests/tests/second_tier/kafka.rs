@@ -13,7 +13,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use weida_compat_tests::peers::kafka::Client;
-use weida_testkit::{Gateway, http_get};
+use weida_testkit::Gateway;
 
 /// The time limit of each step. It covers the 30 s after which a refused login is retried.
 const STEP: Duration = Duration::from_secs(90);
@@ -64,7 +64,7 @@ async fn expect_values(client: &Client, topic: &str, expected: &[Value]) {
 }
 
 async fn api(gateway: &Gateway, path: &str) -> Value {
-    serde_json::from_str(&http_get(&gateway.admin, &format!("/api/v1/{path}")).await).unwrap()
+    serde_json::from_str(&gateway.page(&format!("/api/v1/{path}")).await).unwrap()
 }
 
 /// Waits until the status of `route` gives a reason that contains `words`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
+use weida_engine::adapter::setup::shell_word;
 use weida_engine::config::{DAY, Diagnostics, FilePath, OneOrMany, Secret, Section, Time, files};
 use weida_engine::report;
 
@@ -182,10 +183,11 @@ fn check_exactly_one(keys: &[&str; 3], section: &Section, out: &mut Diagnostics)
 
 fn check_password_file(path: &Path, section: &Section, out: &mut Diagnostics) {
     let name = path.display();
+    let word = shell_word(&path.to_string_lossy());
     let location = section.value("file");
     if !files::is_in_snapshot(path) && !path.exists() {
         return report!(out, unavailable "E013" at location, "{name} does not exist";
-            help: "run `weida-gateway passwd --file {name} set NAME` to create it");
+            help: "run `weida-gateway passwd --file {word} set NAME` to create it");
     }
     files::check_private(path, &location, out);
     match PasswordFile::read(path) {
@@ -205,7 +207,7 @@ fn check_password_file(path: &Path, section: &Section, out: &mut Diagnostics) {
                 help: "give the path of a regular file of at most 1 GiB that the gateway may read");
         }
         Err(error) => report!(out, unavailable "E052" at location, "{name}: {error}";
-            help: "delete that line, and add the user with `weida-gateway passwd --file {name} \
+            help: "delete that line, and add the user with `weida-gateway passwd --file {word} \
                    set NAME`"),
     }
 }

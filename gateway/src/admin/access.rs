@@ -1,9 +1,7 @@
 //! Authentication and authorization for the admin API.
 //!
 //! A caller gets a role from a bearer token, a client certificate or its user ID on the Unix
-//! socket. Anonymous callers can at most read.
-
-mod demo;
+//! socket. Where none is configured, anonymous callers get states and counters.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +16,6 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use data_encoding::HEXLOWER;
 use futures_util::{StreamExt as _, stream};
-use parking_lot::Mutex;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq as _;
@@ -26,7 +23,6 @@ use weida_engine::access::auth::{self, Login, Security};
 use weida_engine::config::Secret;
 use weida_net::{CertificateRejected, ServerTls, TlsClient};
 
-pub(crate) use self::demo::DemoAccess;
 use super::listener::{ClientInfo, Origin};
 use super::pending_actions::PendingActions;
 use super::problem::Problem;
@@ -63,7 +59,9 @@ impl Caller {
 
     fn require_role(self, required: Role) -> Result<Self, AccessDenied> {
         let actual = self.role;
-        if actual >= required {
+        if self.is_anonymous() {
+            Err(AccessDenied::NoTokenConfigured)
+        } else if actual >= required {
             Ok(self)
         } else {
             Err(AccessDenied::Role { actual, required })
@@ -96,7 +94,6 @@ pub struct AccessControl {
     certificates: Option<ServerTls>,
     /// User ID of the gateway process.
     uid: u32,
-    demo: Mutex<Option<DemoAccess>>,
 }
 
 #[derive(Debug)]
@@ -135,7 +132,6 @@ impl AccessControl {
             security: Security::default(),
             pending_actions: PendingActions::default(),
             uid: rustix::process::geteuid().as_raw(),
-            demo: Mutex::new(None),
         })
     }
 
@@ -144,11 +140,6 @@ impl AccessControl {
     pub fn reload(&self, config: &config::AdminConfig) {
         self.settings
             .store(Arc::new(AuthSettings::from_config(config)));
-    }
-
-    /// Starts or ends the demo's access without a token. End it before a reload can add a real route.
-    pub(crate) fn set_demo(&self, demo: Option<DemoAccess>) {
-        *self.demo.lock() = demo;
     }
 
     /// Returns the server's TLS certificates.
@@ -169,7 +160,34 @@ impl AccessControl {
         router: Router<Arc<GatewayState>>,
     ) -> Router<Arc<GatewayState>> {
         self.layer(state, router, move |access, request| {
-            access.admit(request, required).map(Some)
+            access.authorize(request, required).map(Some)
+        })
+    }
+
+    /// Like [`guard`](Self::guard) for the role `view`, but also admits anonymous callers if no
+    /// credentials are configured. The handlers must give those only states and counters.
+    pub(super) fn guard_summaries(
+        self: &Arc<Self>,
+        state: &Arc<GatewayState>,
+        router: Router<Arc<GatewayState>>,
+    ) -> Router<Arc<GatewayState>> {
+        self.layer(state, router, |access, request| {
+            access.identify(request).map(Some)
+        })
+    }
+
+    /// Like [`guard_probes`](Self::guard_probes), but a caller with valid credentials is never
+    /// anonymous to the handler.
+    pub(super) fn guard_metrics(
+        self: &Arc<Self>,
+        state: &Arc<GatewayState>,
+        router: Router<Arc<GatewayState>>,
+    ) -> Router<Arc<GatewayState>> {
+        self.layer(state, router, |access, request| {
+            match access.authorize(request, Role::View) {
+                Err(_) if !access.settings.load().authenticate_probes => Ok(None),
+                result => result.map(Some),
+            }
         })
     }
 
@@ -181,7 +199,7 @@ impl AccessControl {
     ) -> Router<Arc<GatewayState>> {
         self.layer(state, router, |access, request| {
             if access.settings.load().authenticate_probes {
-                return access.admit(request, Role::View).map(Some);
+                return access.authorize(request, Role::View).map(Some);
             }
             Ok(None)
         })
@@ -281,16 +299,19 @@ impl AccessControl {
         rejection
     }
 
-    /// Authorizes a request, unless a demo admits it without credentials.
-    fn admit(&self, request: &Request, required: Role) -> Result<Caller, AccessDenied> {
-        let demo = *self.demo.lock();
-        match demo.and_then(|demo| demo.caller(&self.settings.load(), request)) {
-            Some(caller) => caller.require_role(required),
-            None => self.authorize(request, required),
+    fn authorize(&self, request: &Request, required: Role) -> Result<Caller, AccessDenied> {
+        let caller = self.identify(request)?;
+        let is_local = matches!(caller.origin, Origin::Local { .. });
+        match caller.require_role(required) {
+            Err(_role) if is_local && self.settings.load().token.is_none() => {
+                Err(AccessDenied::NoTokenConfigured)
+            }
+            result => result,
         }
     }
 
-    fn authorize(&self, request: &Request, required: Role) -> Result<Caller, AccessDenied> {
+    /// Returns the caller of a request, who is anonymous only if no credentials are configured.
+    fn identify(&self, request: &Request) -> Result<Caller, AccessDenied> {
         let origin = request_origin(request);
         let settings = self.settings.load();
         let tls = client_info(request).and_then(|client| client.tls.get());
@@ -327,12 +348,11 @@ impl AccessControl {
                         return Err(AccessDenied::CrossSite);
                     }
                     let principal = format!("certificate {}", HEXLOWER.encode(&digest[..8]));
-                    return Caller {
+                    return Ok(Caller {
                         role,
                         principal,
                         origin,
-                    }
-                    .require_role(required);
+                    });
                 }
                 let anonymous = settings.is_disabled().then(|| ANONYMOUS.to_owned());
                 if anonymous.is_some() && has_domain_host(request) {
@@ -358,15 +378,11 @@ impl AccessControl {
                 (role, format!("token {number}"))
             }
         };
-        let caller = Caller {
+        Ok(Caller {
             role,
             principal,
             origin,
-        };
-        match caller.require_role(required) {
-            Err(_role) if settings.token.is_none() => Err(AccessDenied::NoTokenConfigured),
-            result => result,
-        }
+        })
     }
 }
 
@@ -476,8 +492,9 @@ impl AccessDenied {
             }
             Self::Certificate(reason) => Problem::forbidden(reason.to_string()),
             Self::NoTokenConfigured => Problem::forbidden(
-                "no admin token is configured, so this action is only allowed over the Unix \
-                 socket, for the user that runs the gateway",
+                "no admin token is configured, so this request is only allowed over the Unix \
+                 socket: run the command as the gateway's user and without --url, or set \
+                 `admin.token_file`",
             ),
             Self::DomainHost => Problem::forbidden(
                 "no admin token is configured, so the Host header must be an IP address or \

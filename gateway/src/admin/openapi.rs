@@ -14,8 +14,8 @@ use super::problem::Problem;
 #[openapi(
     info(
         title = "weida-gateway",
-        description = "Admin API for monitoring and controlling a gateway. Roles: `view` can \
-            read; `operate` can also pause, test, tap, publish and disconnect; `admin` can also \
+        description = "Admin API for monitoring and controlling a gateway. Without a token, only \
+            states and counters are shown. Roles: `view` can read; `operate` can also pause, test, tap, publish and disconnect; `admin` can also \
             reload, drain, retire and read the audit log."
     ),
     paths(

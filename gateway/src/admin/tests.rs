@@ -184,6 +184,22 @@ fn outage_has_a_url_and_a_remedy_before_its_alarm() {
 }
 
 #[test]
+fn repeating_error_keeps_the_time_at_which_it_began() {
+    let state = state();
+    let route = &state.routes()[0];
+    let sink = route.ends().sink().unwrap();
+    sink.set_state(ConnectionState::Reconnecting("refused".into()));
+    let now = tokio::time::Instant::now();
+    state.sample(now);
+    let later = now + Duration::from_hours(1);
+    let error = state
+        .monitor()
+        .route_error(route.id(), &route.status(later), later);
+    let began = humantime::parse_rfc3339(&error.unwrap().at).unwrap();
+    assert!(began.elapsed().unwrap() >= Duration::from_mins(59));
+}
+
+#[test]
 fn no_error_remains_after_a_first_connection_that_succeeds() {
     let state = state();
     let connection = open_components(&state).1.connection();
@@ -310,8 +326,9 @@ fn readyz_tracks_startup_store_memory_and_drain() {
 #[test]
 fn status_describes_the_gateway_and_its_routes() {
     let state = state();
-    let server = AdminServer::start(&admin_config(None, false), state).unwrap();
-    let (code, body) = get(server.address(), "/api/v1/status", "");
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state).unwrap();
+    let bearer = "authorization: Bearer secret\r\n";
+    let (code, body) = get(server.address(), "/api/v1/status", bearer);
     let json: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(code, 200);
     assert_eq!(json["schema"], 1);

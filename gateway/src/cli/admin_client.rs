@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
-use weida_engine::adapter::setup::shell_word;
 use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 use zeroize::Zeroizing;
@@ -54,11 +53,11 @@ impl AdminArgs {
 
     /// Returns the arguments as words of a shell, if they name a URL.
     fn to_words(&self) -> Option<String> {
-        let mut words = format!("--url {}", shell_word(self.url.as_ref()?));
+        let mut words = format!("--url {}", hints::word(self.url.as_ref()?));
         let token = ("--token-file", &self.token_file);
         for (option, file) in [token].into_iter().chain(self.tls.options()) {
             if let Some(file) = file {
-                words += &format!(" {option} {}", shell_word(&file.to_string_lossy()));
+                words += &format!(" {option} {}", hints::word(&file.to_string_lossy()));
             }
         }
         Some(words)
@@ -276,7 +275,7 @@ impl AdminClient {
             return Ok(());
         }
         let advice = match sanitize(&cluster["active"]) {
-            active if active.is_empty() => "see `weida-gateway cluster status`".to_owned(),
+            active if active.is_empty() => format!("see `{}`", hints::command("cluster status")),
             active => format!("run the command on the active gateway, {active}"),
         };
         Err(terminal::fail_with(format!(
@@ -343,7 +342,7 @@ pub(super) fn report_problem(problem: &Value) -> Exit {
         };
         terminal::note(format!("{position}{severity}[{code}]: {message}"));
         if !help.is_empty() {
-            terminal::note(format!("   = help: {help}"));
+            terminal::note(format!("   = help: {}", hints::complete(&help)));
         }
     }
     match (sanitize(&problem["title"]), sanitize(&problem["detail"])) {

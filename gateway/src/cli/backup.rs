@@ -1,11 +1,17 @@
 //! The two forms of a backup: a folder, or an archive on stdout or stdin. Both have the fingerprint
 //! of the gateway's key, and neither has the key.
 
-use std::io::{BufWriter, IsTerminal as _, stdin, stdout};
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, BufWriter, IsTerminal as _, stdin, stdout};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::OFlags;
 use tempfile::TempDir;
+use weida_store::is_store_file;
 
+use super::ownership::Owner;
 use super::{Exit, terminal};
 use crate::config::Config;
 use crate::process::identity;
@@ -68,26 +74,99 @@ pub(super) fn write_stream(config: &Config, snapshot: &Snapshot, progress: Progr
     }
 }
 
+/// A backup that has not been read yet.
+pub(super) enum BackupSource {
+    Stdin,
+    Folder(PathBuf),
+    /// A folder with the files that root has opened, because the gateway's user may be unable to.
+    Opened(PathBuf, Vec<(OsString, File)>),
+}
+
+impl BackupSource {
+    /// Opens the backup that `argument` names, and then gives up root's rights for those of the
+    /// gateway's user.
+    pub(super) fn open_and_become_owner(config: &Config, argument: &Path) -> Result<Self, Exit> {
+        let owner = Owner::of(config);
+        let source = if is_stream(argument) {
+            Self::Stdin
+        } else if owner.is_some() {
+            let files = open_files(argument).map_err(|error| cannot_read(argument, &error))?;
+            Self::Opened(argument.to_owned(), files)
+        } else {
+            Self::Folder(argument.to_owned())
+        };
+        owner.map_or(Ok(()), Owner::assume)?;
+        Ok(source)
+    }
+
+    /// Takes a folder as it is, or writes the backup to a temporary one.
+    pub(super) fn receive(self, config: &Config) -> Result<Backup, Exit> {
+        match self {
+            Self::Stdin => Backup::unpack_stdin(config),
+            Self::Folder(folder) => Ok(Backup::in_folder(folder)),
+            Self::Opened(name, files) => {
+                let temporary = temporary_folder(config)?;
+                for (file_name, mut file) in files {
+                    let copy = File::create_new(temporary.path().join(file_name));
+                    let copied = copy.and_then(|mut copy| io::copy(&mut file, &mut copy));
+                    copied.map_err(|error| cannot_read(&name, &error))?;
+                }
+                let copy = Backup::in_folder(temporary.path().to_owned());
+                Ok(Backup {
+                    name,
+                    _temporary: Some(temporary),
+                    ..copy
+                })
+            }
+        }
+    }
+}
+
+/// Opens the files of the backup in `folder`. A link could lead to what only root may read.
+fn open_files(folder: &Path) -> io::Result<Vec<(OsString, File)>> {
+    let mut options = File::options();
+    options.read(true);
+    options.custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed());
+    let mut files = Vec::new();
+    for entry in folder.read_dir()? {
+        let name = entry?.file_name();
+        if name == FINGERPRINT_FILE || is_store_file(&name.to_string_lossy()) {
+            let file = options.open(folder.join(&name))?;
+            files.push((name, file));
+        }
+    }
+    Ok(files)
+}
+
+fn cannot_read(folder: &Path, error: &io::Error) -> Exit {
+    let folder = folder.display();
+    terminal::fail_with(format!(
+        "cannot copy the backup at {folder}: {error}; nothing was changed"
+    ))
+}
+
 /// A backup to restore.
 pub(super) struct Backup {
     pub(super) folder: PathBuf,
+    /// The folder that errors name. It differs from `folder` if that is a copy.
+    pub(super) name: PathBuf,
     /// Empty if it is unknown.
     fingerprint: String,
     _temporary: Option<TempDir>,
 }
 
 impl Backup {
-    /// Takes a folder, or unpacks stdin into a temporary one.
-    pub(super) fn receive(config: &Config, argument: &Path) -> Result<Self, Exit> {
-        if !is_stream(argument) {
-            let fingerprint =
-                weida_engine::config::files::read_text(&argument.join(FINGERPRINT_FILE));
-            return Ok(Self {
-                folder: argument.to_owned(),
-                fingerprint: fingerprint.unwrap_or_default(),
-                _temporary: None,
-            });
+    fn in_folder(folder: PathBuf) -> Self {
+        let fingerprint = weida_engine::config::files::read_text(&folder.join(FINGERPRINT_FILE));
+        Self {
+            name: folder.clone(),
+            folder,
+            fingerprint: fingerprint.unwrap_or_default(),
+            _temporary: None,
         }
+    }
+
+    fn unpack_stdin(config: &Config) -> Result<Self, Exit> {
         if stdin().is_terminal() {
             return Err(terminal::usage(
                 "stdin is a terminal; redirect it from the backup, and use `exec -i` without `-t`",
@@ -101,6 +180,7 @@ impl Backup {
             ))
         })?;
         Ok(Self {
+            name: folder.clone(),
             folder,
             fingerprint,
             _temporary: Some(temporary),

@@ -5,8 +5,8 @@ mod earlier_state;
 mod peers;
 mod progress;
 
-use std::io::{self, Write as _};
-use std::net::SocketAddr;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,7 +28,7 @@ use super::draft::{
     RouteEndpoint, UrlArgument, UrlError, WeidaAddress, is_incomplete, toml_entry, url_forms,
     without_login,
 };
-use super::ports::{self, reachable};
+use super::ports;
 use super::run::{block_on, finish, runtime};
 use super::serving::{self, TOKEN_FILE};
 use super::{Exit, GlobalArgs, config_input, terminal};
@@ -92,8 +92,8 @@ pub(super) struct Arguments {
     /// `~/.local/state/weida-gateway`, that is derived from the arguments.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Listen address for the dashboard and metrics. Other than on loopback, it needs the token in
-    /// the state directory. Default: a free port on 127.0.0.1, or on 0.0.0.0 in the image.
+    /// Listen address for the dashboard and metrics. The dashboard's token is in the state directory.
+    /// Default: a free port on 127.0.0.1.
     #[arg(long, value_name = "ADDR")]
     admin: Option<SocketAddr>,
     /// Listen address for a path in --from or --to. Anyone who can reach it can use the path.
@@ -156,9 +156,10 @@ impl Side {
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     if global.explicit_config_file().is_some() {
-        return Err(terminal::usage(
-            "bridge reads no configuration file: remove --config, or use `weida-gateway run`",
-        ));
+        return Err(terminal::usage(format!(
+            "bridge reads no configuration file: remove --config, or use `{}`",
+            hints::command("run")
+        )));
     }
     let mut input = config_input(PathBuf::new());
     // Ignore `WEIDA_GATEWAY__*` overrides: they are meant for a gateway with a configuration file.
@@ -181,14 +182,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         return load(&draft, &input).map(|_| code);
     }
     // Several bridges and a gateway may share a network, even in containers.
-    let any_port = SocketAddr::new(serving::default_ip(), 0);
+    let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let admin = arguments.admin.unwrap_or(any_port);
     draft.gateway = vec![toml_entry("name", &name), toml_entry("data_dir", ".")];
-    draft.admin = vec![toml_entry("bind", admin)];
-    if !admin.ip().is_loopback() {
-        serving::ensure_token(&dir).map_err(|error| write_error(&dir.join(TOKEN_FILE), &error))?;
-        draft.admin.push(toml_entry("token_file", TOKEN_FILE));
-    }
+    draft.admin = vec![toml_entry("bind", any_port)];
     let mut moved_from = None;
     if draft.has_paths() && arguments.weida.is_none() {
         let previous = peers::previous_address(&input.file);
@@ -200,7 +197,18 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         draft.peers = Some(peers::listener(address));
         moved_from = previous.filter(|previous| *previous != address);
     }
-    let config = load(&draft, &input)?;
+    // The file can name the token only once that exists, and invalid arguments must create nothing.
+    load(&draft, &input)?;
+    serving::ensure_token(&dir).map_err(|error| write_error(&dir.join(TOKEN_FILE), &error))?;
+    draft.admin = vec![
+        toml_entry("bind", admin),
+        toml_entry("token_file", TOKEN_FILE),
+    ];
+    let (config, _warnings) =
+        load_for_start(&input, Some(draft.to_string())).map_err(|errors| {
+            diagnostics::print(&errors, &draft);
+            Exit::InvalidConfig
+        })?;
     save(&draft, &input, &dir)?;
     earlier_state::report(&dir, &draft);
     // Only now is it certain that the port is not held by the same bridge.
@@ -600,13 +608,7 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
         Ok(hangup) => hangup,
         Err(error) => return terminal::fail(&error),
     };
-    let token = match config.admin.token {
-        Some(_) => format!(
-            "  Token in   {}\n",
-            file.with_file_name(TOKEN_FILE).display()
-        ),
-        None => String::new(),
-    };
+    let token = config.admin.token.clone();
     let stop = CancellationToken::new();
     let (on_start, started) = oneshot::channel();
     let gateway = crate::start(config, stop.clone(), |started: Started| {
@@ -623,10 +625,9 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
         .map(|route| peers::instructions(route, &started))
         .collect();
     terminal::out(format!(
-        "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n  Dashboard  http://{}/\n{token}  \
-         Config     {}\n{instructions}",
+        "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n{}  Config     {}\n{instructions}",
         guarantees.join("\n"),
-        reachable(started.admin),
+        serving::dashboard_lines(started.admin, token.as_ref(), io::stdout().is_terminal()),
         file.display()
     ));
     let registry = started.state.started_registry();

@@ -6,14 +6,15 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
-use super::backup::{self, Backup};
+use super::backup::{self, BackupSource};
 use super::http::Method;
-use super::ownership::OwnerGuard;
+use super::ownership::become_owner;
 use super::run::{block_on, runtime};
 use super::screen::Screen;
 use super::store::{self, fail, progress};
 use super::{Exit, GlobalArgs, terminal};
 use crate::cluster::Cluster;
+use crate::hints;
 use crate::storage::log::FolderError;
 use crate::storage::log::tools::Snapshot;
 
@@ -76,22 +77,20 @@ fn status(global: &GlobalArgs, admin: &AdminArgs) -> Result<Value, Exit> {
 
 /// Loads the configuration for a command that opens the local copy. It needs the secrets of the
 /// cluster's broker, and of no other.
-fn load_cluster(global: &GlobalArgs) -> Result<(Cluster, OwnerGuard), Exit> {
+fn load_cluster(global: &GlobalArgs) -> Result<Cluster, Exit> {
     let broker = global.load(&[])?.cluster.map(|cluster| cluster.broker);
     let broker = format!("broker.{}.", broker.unwrap_or_default());
     let config = global.load(&[&broker, "identity."])?;
-    let owner = OwnerGuard::new(&config)?;
     let cluster = Cluster::new(config.into());
-    let cluster =
-        cluster.ok_or_else(|| terminal::fail_with("the configuration has no [cluster]"))?;
-    Ok((cluster, owner))
+    cluster.ok_or_else(|| terminal::fail_with("the configuration has no [cluster]"))
 }
 
 fn recover(global: &GlobalArgs, accepts_loss: bool) -> Result<Exit, Exit> {
-    let (cluster, _owner) = load_cluster(global)?;
+    let cluster = load_cluster(global)?;
     let status = status(global, &AdminArgs::default()).inspect_err(|_| {
         terminal::note("start all gateways first, so that they can compare their copies");
     })?;
+    become_owner(&cluster.config)?;
     let is_latest = status["is_lost"] == true && status["later_copy"].is_null();
     let recover = Box::pin(cluster.recover(accepts_loss && is_latest));
     let outcome = block_on(runtime(&cluster.config)?, recover);
@@ -118,14 +117,14 @@ pub(super) fn run_store(
 ) -> Result<Exit, Exit> {
     let config = &cluster.config;
     match command {
-        store::Command::Repair { .. } | store::Command::Restore { .. } => Err(terminal::fail_with(
-            "the gateway rebuilds its copy of the cluster's store at every start; to restore a \
-             backup, run `weida-gateway cluster import FOLDER --replace`",
-        )),
-        store::Command::Backup { folder } => {
-            let (cluster, _owner) = load_cluster(global)?;
-            back_up(&cluster, folder)
+        store::Command::Repair { .. } | store::Command::Restore { .. } => {
+            Err(terminal::fail_with(format!(
+                "the gateway rebuilds its copy of the cluster's store at every start; to restore a \
+             backup, run `{}`",
+                hints::command("cluster import FOLDER --replace")
+            )))
         }
+        store::Command::Backup { folder } => back_up(&load_cluster(global)?, folder),
         _ => store::run_on(config, &config.store, command),
     }
 }
@@ -136,6 +135,7 @@ fn back_up(cluster: &Cluster, target: &Path) -> Result<Exit, Exit> {
         let rows = read_store(cluster, target)?;
         return Ok(backup::finish_folder(config, target, rows));
     }
+    become_owner(config)?;
     let temporary = backup::temporary_folder(config)?;
     let folder = temporary.path().join("store");
     read_store(cluster, &folder)?;
@@ -183,12 +183,17 @@ fn describe(cluster: &Value) -> String {
 }
 
 fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<Exit, Exit> {
-    let (cluster, _owner) = load_cluster(global)?;
-    let source = backup.unwrap_or(&cluster.settings.standalone_store);
-    let source = Backup::receive(&cluster.config, source)?;
+    let cluster = load_cluster(global)?;
+    let source = if let Some(backup) = backup {
+        BackupSource::open_and_become_owner(&cluster.config, backup)?
+    } else {
+        become_owner(&cluster.config)?;
+        BackupSource::Folder(cluster.settings.standalone_store.clone())
+    };
+    let source = source.receive(&cluster.config)?;
     let folder = &source.folder;
     // Any other folder would be opened as an empty store, which would replace the cluster's.
-    store::open_intact(folder, &cluster.config.store.path)?;
+    store::open_intact(&source, &cluster.config.store.path)?;
     source.check_key(&cluster.config);
     let name = &cluster.settings.name;
     terminal::note(format!("waiting for the store of cluster {name}"));

@@ -113,7 +113,8 @@ fn follow_replay(left: impl Fn() -> Option<u64>) {
     let mut before = u64::MAX;
     while let Some(left @ 1..) = left() {
         if left >= before {
-            return terminal::note("their number has stopped falling; see `weida-gateway status`");
+            let status = crate::hints::command("status");
+            return terminal::note(format!("their number has stopped falling; see `{status}`"));
         }
         terminal::note(format!(
             "{left} dead letters left; Ctrl-C does not stop the replay"

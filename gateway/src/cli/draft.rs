@@ -11,7 +11,7 @@ use weida_engine::adapter::setup::{BrokerSetup, EndSetup, Field, Selection, toml
 
 pub(super) use self::clients::TestCommands;
 pub(super) use self::peers::{
-    DEFAULT_PEERS_ADDRESS, PEER_URL_FORM, PeerListener, WEIDA, WeidaAddress,
+    ANY_KEY, DEFAULT_PEERS_ADDRESS, PEER_URL_FORM, PeerListener, WEIDA, WeidaAddress,
 };
 pub(super) use self::url::{Login, UrlArgument, UrlError, url_forms, without_login};
 

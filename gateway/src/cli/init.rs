@@ -7,6 +7,7 @@ mod container;
 mod detect;
 mod dialog;
 mod join;
+mod logins;
 mod next_steps;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -21,6 +22,7 @@ use zeroize::Zeroizing;
 use self::container::Container;
 use self::dialog::Dialog;
 use self::join::{Listeners, listener_flag, listener_help};
+use self::logins::ClientLogins;
 use super::draft::{
     ConfigDraft, Password, UrlArgument, UrlError, WeidaAddress, toml_entry, url_forms,
     without_login,
@@ -52,8 +54,8 @@ pub(super) struct Arguments {
     to: Option<WeidaAddress>,
     #[arg(long = listener_flag(), value_name = "ADDR", help = listener_help())]
     serve: Option<SocketAddr>,
-    /// Listen address for weida peers. Any peer that can reach it can use the routes until you
-    /// restrict the generated ACL rule. Implies --join. Default: 127.0.0.1:7443.
+    /// Listen address for weida peers. If a broker has a login, they need the key that `init`
+    /// creates. Otherwise any peer that can reach it can use the routes. Implies --join. Default: 127.0.0.1:7443.
     #[arg(long, value_name = "ADDR")]
     weida: Option<SocketAddr>,
     /// Listen address for the dashboard, admin API and metrics. Default: 127.0.0.1:7480.
@@ -96,6 +98,7 @@ struct GeneratedConfig {
     /// The passwords that the user typed, by broker name.
     passwords: Vec<(String, Zeroizing<String>)>,
     listeners: Listeners,
+    logins: ClientLogins,
     /// Whether the routes are those of `--join`.
     is_joined: bool,
     /// The admin address, as seen from outside a container.
@@ -134,6 +137,7 @@ impl GeneratedConfig {
             selectors: Vec::new(),
             passwords: Vec::new(),
             listeners: Listeners::default(),
+            logins: ClientLogins::default(),
             is_joined: false,
             admin: arguments.admin.unwrap_or(default_admin),
             container: container.map(|image| Container::new(image, arguments.network.clone())),
@@ -181,10 +185,10 @@ impl GeneratedConfig {
             }
             dialog.ask_for_routes(&mut generated)?;
         }
-        join::add_peer_listener(&mut generated, arguments);
+        generated.draft = generated.draft.without_unused_brokers();
+        join::add_peer_listener(&mut generated, arguments)?;
 
         let bind = generated.bind_address(generated.admin);
-        generated.draft = generated.draft.without_unused_brokers();
         generated
             .draft
             .admin
@@ -307,7 +311,18 @@ impl GeneratedConfig {
         }
     }
 
-    /// Writes the password files, the admin token (unless it exists) and the configuration.
+    /// Returns a name that no file beside the configuration has.
+    fn unused_file(&self, stem: &str, extension: &str) -> String {
+        let mut file = format!("{stem}.{extension}");
+        let mut number = 1;
+        while self.path.with_file_name(&file).symlink_metadata().is_ok() {
+            number += 1;
+            file = format!("{stem}.{number}.{extension}");
+        }
+        file
+    }
+
+    /// Writes the password files, the clients' logins, the admin token (unless it exists) and the configuration.
     fn write(mut self) -> Result<Self, Exit> {
         for (name, password) in std::mem::take(&mut self.passwords) {
             let Some(index) = self
@@ -318,15 +333,11 @@ impl GeneratedConfig {
             else {
                 continue;
             };
-            let mut file = format!("{name}.password");
-            let mut number = 1;
-            while self.path.with_file_name(&file).symlink_metadata().is_ok() {
-                number += 1;
-                file = format!("{name}.{number}.password");
-            }
+            let file = self.unused_file(&name, "password");
             self.write_file(&self.path.with_file_name(&file), &password, 0o600)?;
             self.draft.brokers[index].password = Some(Password::File(file.into()));
         }
+        self.write_logins()?;
         let token_file = self.path.with_file_name(TOKEN_FILE);
         if !token_file.exists() {
             let random = [(); 3].map(|()| format!("{:016x}", rand::random::<u64>()));

@@ -4,17 +4,19 @@
 //! | --- | --- | --- |
 //! | State folder | In `$STATE_DIRECTORY` if it is set | In the volume, which is `$STATE_DIRECTORY` |
 //! | Admin socket | In the state folder | The same, and other commands find it without arguments |
-//! | Default address | Loopback | All interfaces, where the admin API needs a token |
 
 use std::fs;
 use std::io::{self, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use rand::RngExt as _;
-use weida_engine::config::Context;
+use weida_engine::config::{Context, Secret};
+use weida_net::percent_encode;
 
+use super::admin_client::client_token;
+use super::ports::reachable;
 use crate::config::{self, IMAGE_VARIABLE, SYSTEM_FILE};
 use crate::hints;
 
@@ -55,15 +57,6 @@ pub(super) fn state_folder(name: &str, fallback: PathBuf) -> PathBuf {
     }
 }
 
-/// Returns the interface to listen on by default.
-pub(super) fn default_ip() -> IpAddr {
-    if is_in_image() {
-        Ipv4Addr::UNSPECIFIED.into()
-    } else {
-        Ipv4Addr::LOCALHOST.into()
-    }
-}
-
 /// Creates a random [`TOKEN_FILE`] in `folder`, unless there is one.
 pub(super) fn ensure_token(folder: &Path) -> io::Result<()> {
     let path = folder.join(TOKEN_FILE);
@@ -77,6 +70,29 @@ pub(super) fn ensure_token(folder: &Path) -> io::Result<()> {
     file.as_file().sync_all()?;
     file.persist_noclobber(path)?;
     Ok(())
+}
+
+/// Returns the lines that lead to the dashboard at `address`.
+///
+/// At a terminal, the link signs in. A browser does not send its fragment to the server. Any other
+/// output may be a log, so it names only the token's file.
+pub(super) fn dashboard_lines(
+    address: SocketAddr,
+    token: Option<&Secret>,
+    is_terminal: bool,
+) -> String {
+    let mut text = format!("  Dashboard  http://{}/", reachable(address));
+    if is_terminal && let Some(token) = token.and_then(client_token) {
+        text += &format!("#token={}", percent_encode(&token));
+    }
+    text.push('\n');
+    if !address.ip().is_loopback() {
+        text += &format!("  Listens on {address}\n");
+    }
+    if let Some(file) = token.and_then(Secret::path) {
+        text += &format!("  Token in   {}\n", file.display());
+    }
+    text
 }
 
 /// Lets other commands find the gateway of `file`: those that it prints, in any working directory,
@@ -116,4 +132,30 @@ pub(super) fn announced_admin(file: &Path) -> Option<SocketAddr> {
         .ok()?
         .parse()
         .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_terminal_gets_the_token() {
+        let folder = tempfile::tempdir().unwrap();
+        ensure_token(folder.path()).unwrap();
+        let file = folder.path().join(TOKEN_FILE);
+        let token = fs::read_to_string(&file).unwrap();
+        let secret = Secret::from_file(&file);
+        let address = "127.0.0.1:7480".parse().unwrap();
+        let link = dashboard_lines(address, Some(&secret), true);
+        assert!(link.starts_with(&format!(
+            "  Dashboard  http://127.0.0.1:7480/#token={token}"
+        )));
+        assert_eq!(
+            dashboard_lines(address, Some(&secret), false),
+            format!(
+                "  Dashboard  http://127.0.0.1:7480/\n  Token in   {}\n",
+                file.display()
+            )
+        );
+    }
 }

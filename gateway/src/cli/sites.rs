@@ -133,7 +133,8 @@ fn with_key(
         }
         (None, Some(named)) if named.second_key.is_some() => {
             return Err(terminal::fail_with(format!(
-                "site `{name}` has two keys; first run `weida-gateway sites remove {name} KEY`"
+                "site `{name}` has two keys; first run `{}`",
+                hints::command(&format!("sites remove {} KEY", hints::word(name)))
             )));
         }
         (None, Some(named)) => NamedPeer {
@@ -184,7 +185,7 @@ fn print_manual_edit(config: &Config, name: &str, new: Option<&NamedPeer>) {
         (Some(location), Some(_)) => format!("replace the entry at {location} with this one"),
         (Some(location), None) => format!("remove the entry of `{name}` at {location}"),
     };
-    terminal::note(format!("{step}, and run `weida-gateway reload`"));
+    terminal::note(format!("{step}, and run `{}`", hints::command("reload")));
     if let Some(peer) = new {
         terminal::out(entry(peer).trim_end());
     }

@@ -77,8 +77,9 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         Command::Move { name, to } => {
             let path = format!("{}:move?to={}", spool_path(name), percent_encode(to));
             let messages = &client.json(Method::Post(""), &path)?["messages"];
-            Ok(terminal::advice(&format!(
-                "moving {messages} messages to {to}; `weida-gateway spool list` shows what is left"
+            Ok(terminal::out(format!(
+                "moving {messages} messages to {to}; `{}` shows what is left",
+                crate::hints::command("spool list")
             )))
         }
         Command::Discard(selection) => {

@@ -99,6 +99,7 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
     {
         detail.insert("status".to_owned(), body);
     }
+    let is_anonymous = detail["status"]["anonymous"] == true;
     // A rejected token would be rejected again, which counts toward a lockout.
     let changes = match status.status {
         200 => FileChanges::find(client),
@@ -132,6 +133,13 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
         Exit::NotReady
     };
     match status.status {
+        200 if is_anonymous => {
+            terminal::note(
+                "without a token, this address shows only states and counters; for the rest, run \
+                 this as the gateway's user and without --url",
+            );
+            code
+        }
         200 => code,
         // The probes need no token, so their result is valid even though `/api/v1/status`
         // returned 401.
@@ -170,6 +178,7 @@ fn headline(screen: Screen, detail: &Value, probed_state: &str) -> String {
         state => state,
     };
     let mut text = match sanitize(&status["name"]) {
+        _ if status["anonymous"] == true => "weida-gateway".to_owned(),
         name if name.is_empty() => "only the probes are available".to_owned(),
         name => name,
     };

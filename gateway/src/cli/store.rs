@@ -9,10 +9,11 @@ use tokio::time::Instant;
 use weida_engine::store::Table;
 use weida_store::{Damage, DamageKind};
 
-use super::backup::{self, Backup};
-use super::ownership::OwnerGuard;
+use super::backup::{self, Backup, BackupSource};
+use super::ownership::become_owner;
 use super::{Exit, terminal};
 use crate::config::{Config, StoreSettings};
+use crate::hints;
 use crate::monitor::{BANS_KEY, merge_ban_rows};
 use crate::process::DataDir;
 use crate::storage::log::tools::{self, Findings, Snapshot};
@@ -142,16 +143,16 @@ fn verify(snapshot: &Snapshot, on_damage: Exit) -> Result<Exit, Exit> {
         let rows = snapshot.reader.usage().rows;
         return Ok(terminal::out(format!("no damage in {rows} records")));
     };
-    terminal::advice(&match lost {
-        0 => "`weida-gateway store repair` rewrites the damaged files".to_owned(),
-        _ => format!(
-            "damaged records: {lost}. `weida-gateway store repair` removes them and keeps all others"
-        ),
+    let repair = hints::command("store repair");
+    terminal::out(match lost {
+        0 => format!("`{repair}` rewrites the damaged files"),
+        _ => format!("damaged records: {lost}. `{repair}` removes them and keeps all others"),
     });
     Ok(on_damage)
 }
 
 fn repair(config: &Config, start_empty: bool) -> Result<Exit, Exit> {
+    become_owner(config)?;
     let _lock = lock(config)?;
     let folder = &config.store.path;
     let failed = |error| fail("cannot repair the store", folder, &error);
@@ -169,10 +170,11 @@ fn repair(config: &Config, start_empty: bool) -> Result<Exit, Exit> {
 }
 
 fn restore(config: &Config, source: &Path) -> Result<Exit, Exit> {
+    let source = BackupSource::open_and_become_owner(config, source)?;
     let _lock = lock(config)?;
     let folder = &config.store.path;
-    let source = Backup::receive(config, source)?;
-    let backup = open_intact(&source.folder, folder)?;
+    let source = source.receive(config)?;
+    let backup = open_intact(&source, folder)?;
     // A restore must not let a banned client back in.
     let key = BANS_KEY;
     let bans_of = |store: &Snapshot| match store.reader.get(&key).ok()? {
@@ -201,9 +203,10 @@ fn restore(config: &Config, source: &Path) -> Result<Exit, Exit> {
     Ok(terminal::out(format!("restored {rows} records")))
 }
 
-/// Opens the backup at `source` for replacing the store at `folder`, and checks every record.
-pub(super) fn open_intact(source: &Path, folder: &Path) -> Result<Snapshot, Exit> {
-    let backup = tools::open_backup(source, folder).map_err(|error| match error {
+/// Opens a backup for replacing the store at `folder`, and checks every record.
+pub(super) fn open_intact(received: &Backup, folder: &Path) -> Result<Snapshot, Exit> {
+    let source = &*received.name;
+    let backup = tools::open_backup(&received.folder, folder).map_err(|error| match error {
         // The usual advice is about the gateway's own store.
         FolderError::Unreadable(cause) => fail("cannot read the backup", source, &cause),
         error => fail("cannot read the backup", source, &error),
@@ -216,17 +219,18 @@ pub(super) fn open_intact(source: &Path, folder: &Path) -> Result<Snapshot, Exit
         .any(|damage| damage.kind == DamageKind::Lost)
     {
         print_findings(&backup.findings);
-        let advice = "it is damaged, so nothing was changed. To use its intact records, set \
-                      `store.path` to a copy of it and run `weida-gateway store repair`";
+        let advice = format!(
+            "it is damaged, so nothing was changed. To use its intact records, set `store.path` to \
+             a copy of it and run `{}`",
+            hints::command("store repair")
+        );
         return Err(fail("cannot restore the backup", source, &advice));
     }
     Ok(backup)
 }
 
-fn lock(config: &Config) -> Result<(OwnerGuard, DataDir), Exit> {
-    let owner = OwnerGuard::new(config)?;
-    let lock = DataDir::lock(&config.gateway.data_dir).map_err(|error| terminal::fail(&error))?;
-    Ok((owner, lock))
+fn lock(config: &Config) -> Result<DataDir, Exit> {
+    DataDir::lock(&config.gateway.data_dir).map_err(|error| terminal::fail(&error))
 }
 
 pub(super) fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> Exit {

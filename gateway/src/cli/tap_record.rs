@@ -26,7 +26,8 @@ pub(super) fn describe(record: &Value) -> String {
     ];
     let mut lines = vec![parts.into_iter().flatten().collect::<String>()];
     let client_id = text("client_id").map(|id| format!("client ID \"{id}\""));
-    let sender: Vec<_> = [text("principal"), client_id]
+    let broker = text("broker").map(|name| format!("broker {name}"));
+    let sender: Vec<_> = [text("principal"), client_id, broker]
         .into_iter()
         .flatten()
         .collect();

@@ -26,18 +26,13 @@ pub(super) fn out_bytes(bytes: &[u8]) -> Exit {
     }
 }
 
-/// Prints one line of a result that names a command. Unlike [`out`], it may change the text.
-pub(super) fn advice(line: &str) -> Exit {
-    out(hints::complete(line))
-}
-
 /// Prints one line to stderr.
 pub(super) fn note(line: impl Display) {
     write_stderr(Level::INFO, &format!("{line}\n"));
 }
 
 fn write_stderr(level: Level, text: &str) {
-    let text = hints::complete(text);
+    let text = hints::explain(text);
     let bytes = with_priority(level, text.as_bytes());
     // A failure of stderr cannot be reported.
     let _: std::io::Result<()> = std::io::stderr().write_all(&bytes);
@@ -93,6 +88,9 @@ pub(super) fn report(report: &Diagnostics) {
     } else {
         Level::WARN
     };
+    let report = report
+        .clone()
+        .map_help(|help| hints::complete(help).into_owned());
     let text = report.to_text(use_color());
     write_stderr(
         level,

@@ -47,7 +47,8 @@ struct Member {
 
 fn describe_loss(lost: &LostLog) -> String {
     format!(
-        "the stream has lost acknowledged records; run `weida-gateway cluster recover` on {}",
+        "the stream has lost acknowledged records; run `{}` on {}",
+        crate::hints::command("cluster recover"),
         lost.latest_copy
     )
 }

@@ -19,7 +19,8 @@ use tracing::{info, warn};
 use utoipa::ToSchema;
 use weida_engine::Reason;
 use weida_engine::adapter::pressure::PressureLevel;
-use weida_engine::adapter::{Incident, SiteInfo};
+use weida_engine::adapter::status::NOT_CONNECTED;
+use weida_engine::adapter::{Incident, QueueKind, SiteInfo};
 use weida_engine::config::Secret;
 use weida_engine::metrics::{RefusedCause, STORE_ERRORS};
 use weida_login::Credentials;
@@ -48,6 +49,22 @@ const EXPIRY_STAGES: [(u32, &str); 4] = [
     (1, "certificate expires within a day"),
     (7, "certificate expires within 7 days"),
     (14, "certificate expires within 14 days"),
+];
+
+/// The subject of alarms whose own is not shown.
+pub(super) const OTHER_SUBJECTS: &str = "(others)";
+/// The subjects that are the same words in every gateway.
+const FIXED_SUBJECTS: [&str; 10] = [
+    "admin",
+    "admin.bind",
+    "admin.socket",
+    "cluster",
+    "configuration",
+    "identity",
+    "process",
+    "sites",
+    "store",
+    "telemetry.audit",
 ];
 
 pub(super) const SESSIONS_NOT_PERSISTED: &str =
@@ -108,7 +125,7 @@ impl Alarms {
         for route in state.routes().iter() {
             incidents.push(routes::missed_copies(route, state));
             current.extend(routes::failure(route, now));
-            current.extend(routes::waits(route, now));
+            current.extend(routes::waits(route, state.started, now));
             current.extend(routes::outcomes(route, &mut self.counts, now));
         }
         current.extend(self.losses.sample(losses, now));
@@ -125,6 +142,7 @@ impl Alarms {
         remove_implied(&mut current);
         self.adapt_to_routes(&mut current, state, now);
         self.update(state, current);
+        sample_outages(state, now);
     }
 
     /// Adapts the message and the remedy of each alarm that is about a route.
@@ -213,6 +231,31 @@ impl Alarms {
     }
 }
 
+/// Tells the history which brokers are down, because it follows an outage across a restart.
+fn sample_outages(state: &GatewayState, now: Instant) {
+    if !state.has_components() {
+        return;
+    }
+    let past = state.past();
+    let clock = timestamp();
+    let mut down = HashSet::new();
+    for broker in state
+        .brokers()
+        .into_iter()
+        .filter(|broker| !broker.is_running())
+    {
+        if let Some(reason) = broker.reason.filter(|reason| *reason != NOT_CONNECTED) {
+            let seconds = now.saturating_duration_since(broker.since).as_secs();
+            let pending = alarm(AlarmCode::BrokerDown, &broker.name, reason);
+            past.sample_outage(pending, clock.saturating_sub(seconds), clock);
+        }
+        down.insert(broker.name);
+    }
+    let delay = capped(ALARM_DELAY).as_secs();
+    let impact = |alarm: &Alarm| state.impact(alarm, delay + 1);
+    past.end_outages(|broker| down.contains(broker), delay, clock, impact);
+}
+
 /// Logs, publishes and records an alarm that has been raised.
 fn announce(state: &GatewayState, new: &Alarm) {
     warn!(
@@ -260,7 +303,7 @@ pub(crate) fn alarm(code: AlarmCode, subject: &str, cause: impl Into<Reason>) ->
         severity: kind.severity,
         subject: subject.to_owned(),
         remedy: fill_in(cause.remedy().unwrap_or(kind.remedy), subject),
-        message: hints::complete(&cause).into_owned(),
+        message: hints::explain(&cause).into_owned(),
     }
 }
 
@@ -270,7 +313,7 @@ pub(crate) fn remedy_of(reason: &Reason, subject: &str) -> Option<String> {
 }
 
 fn fill_in(remedy: &str, subject: &str) -> String {
-    hints::remedy(&remedy.replace("{route}", subject))
+    hints::remedy(&remedy.replace("{route}", &hints::word(subject)))
 }
 
 /// Removes the alarm for waiting messages of each route that is stuck.
@@ -305,6 +348,29 @@ impl GatewayState {
         }
         alarms.sort_by_key(|alarm| alarm.code);
         alarms
+    }
+
+    /// Replaces each subject that is neither a fixed word nor the name of a route, broker, listener or
+    /// queue. Others name a client, a site, a file or a server.
+    pub(crate) fn hide_private_subjects(&self, alarms: &mut [Alarm]) {
+        if alarms.is_empty() {
+            return;
+        }
+        let mut public = HashSet::from(FIXED_SUBJECTS.map(str::to_owned));
+        public.extend(self.routes().iter().map(|route| route.name().to_string()));
+        public.extend(self.orphans().into_iter().map(|(route, _)| route));
+        if let Some(config) = self.config() {
+            public.extend(config.instances.iter().map(|table| table.name.to_string()));
+        }
+        let queues = self.queues().all();
+        let queues = queues.iter().flat_map(|queue| queue.describe());
+        let queues = queues.filter(|queue| queue.kind != QueueKind::Subscription);
+        public.extend(queues.map(|queue| queue.path));
+        for alarm in alarms {
+            if !public.contains(&alarm.subject) {
+                OTHER_SUBJECTS.clone_into(&mut alarm.subject);
+            }
+        }
     }
 
     /// Returns the name of the gateway's state, given its [`alarms`](Self::alarms).
@@ -500,6 +566,7 @@ fn secret_alarms(config: &Config) -> Vec<Alarm> {
         // A file that has been unusable since startup has the alarm `unavailable`.
         let mut lacks = config.unavailable.iter();
         if !lacks.any(|lack| lack.message.contains(&path)) {
+            let error = hints::complete(&error.to_string()).into_owned();
             let message = format!("cannot use the file, so its last value stays valid: {error}");
             alarms.push(alarm(AlarmCode::FilesRejected, &path, message));
         }

@@ -1,7 +1,7 @@
 //! The metrics of the process as a whole, and the text of `/metrics`.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::sync::{Arc, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,6 +9,7 @@ use prometheus_client::encoding::EncodeMetric as _;
 use prometheus_client::metrics::counter::ConstCounter;
 use weida_engine::metrics::{self, Collector, DescriptorEncoder, MetricsScope};
 
+use super::alarms::OTHER_SUBJECTS;
 use super::route_metrics::RouteMetrics;
 use super::{Alarm, FillLevel, GatewayState};
 use crate::telemetry::logging;
@@ -39,6 +40,36 @@ impl GatewayState {
         self.refresh_metrics();
         let mut text = String::with_capacity(64 << 10);
         self.metrics.encode(&mut text)?;
+        Ok(text)
+    }
+
+    /// Like [`render_metrics`](Self::render_metrics), for a caller without credentials. It leaves out
+    /// the series of sites, and the subjects of alarms that are [private](Self::hide_private_subjects).
+    pub(crate) fn render_public_metrics(&self) -> Result<String, fmt::Error> {
+        let mut alarms = self.alarms();
+        self.hide_private_subjects(&mut alarms);
+        let alarm_name = metrics::ALARM.name;
+        let alarm_type = format!("# TYPE {alarm_name} gauge");
+        let private = [
+            format!("{alarm_name}{{"),
+            format!("{}site_", metrics::PREFIX),
+        ];
+        let is_private = |line: &str| private.iter().any(|start| line.starts_with(start));
+        let mut text = String::new();
+        for line in self
+            .render_metrics()?
+            .lines()
+            .filter(|line| !is_private(line))
+        {
+            writeln!(text, "{line}")?;
+            if line == alarm_type {
+                for ((code, severity, subject), count) in alarm_series(&alarms) {
+                    let labels =
+                        format!(r#"code="{code}",severity="{severity}",subject="{subject}""#);
+                    writeln!(text, "{alarm_name}{{{labels}}} {count}")?;
+                }
+            }
+        }
         Ok(text)
     }
 
@@ -137,7 +168,7 @@ fn alarm_series(alarms: &[Alarm]) -> BTreeMap<(&str, &str, String), i64> {
             // The encoder does not escape label values, and a subject can be the path of a file.
             alarm.subject.replace(['"', '\\', '\n'], "_")
         } else {
-            "(others)".to_owned()
+            OTHER_SUBJECTS.to_owned()
         };
         let labels = (alarm.code.as_str(), alarm.severity.as_str(), subject);
         *series.entry(labels).or_default() += 1;

@@ -5,9 +5,9 @@ use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
 use weida_engine::adapter::Retirement;
-use weida_engine::adapter::setup::shell_word;
 
 use super::GatewayState;
+use crate::hints;
 use crate::route::registry::RouteRegistry;
 use crate::route::writers_first;
 
@@ -99,9 +99,11 @@ impl GatewayState {
             let dead_letters = route.dead_letters().map_or(0, |queue| queue.size().0);
             if dead_letters > 0 {
                 let reason = format!(
-                    "{dead_letters} dead letters are stored; replay or discard those that \
-                     `weida-gateway routes dead list {}` shows",
-                    route.name()
+                    "{dead_letters} dead letters are stored; replay or discard those that `{}` shows",
+                    hints::command(&format!(
+                        "routes dead list {}",
+                        hints::word(route.name().as_str())
+                    ))
                 );
                 add(subject, reason);
             }
@@ -120,9 +122,8 @@ impl GatewayState {
                 format!("{messages} messages are not acknowledged yet")
             } else {
                 format!(
-                    "{messages} messages wait for a consumer; connect one, or delete them with \
-                     `weida-gateway queues purge {}`",
-                    shell_word(&queue.path)
+                    "{messages} messages wait for a consumer; connect one, or delete them with `{}`",
+                    hints::command(&format!("queues purge {}", hints::word(&queue.path)))
                 )
             };
             add(format!("queue {}", queue.path), reason);
@@ -133,7 +134,8 @@ impl GatewayState {
             if messages > 0 {
                 let reason = format!(
                     "{messages} messages are queued for clients; wait for those, or delete their \
-                     sessions with `weida-gateway sessions end NUMBER --purge`"
+                     sessions with `{}`",
+                    hints::command("sessions end NUMBER --purge")
                 );
                 add(format!("{} sessions", component.name), reason);
             }

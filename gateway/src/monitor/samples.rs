@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
 use weida_engine::adapter::status::NOT_CONNECTED;
+use weida_engine::engine::Status;
 use weida_engine::metrics::RouteState;
 use weida_engine::{Counters, RouteId};
 
@@ -28,17 +29,17 @@ const LOSS_ERROR_DURATION: Duration = Duration::from_secs(60);
 /// The most recent error, which may since have been resolved.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct LastError {
-    /// When the error last occurred, to the second.
+    /// When the error occurred, to the second. For one that repeats, when it began.
     pub at: String,
     /// Error message.
     pub message: String,
 }
 
 impl LastError {
-    fn now(message: impl Into<String>) -> Self {
+    fn new(message: &str, age: Duration) -> Self {
         Self {
-            at: format_time(SystemTime::now()),
-            message: crate::hints::complete(&message.into()).into_owned(),
+            at: format_time(SystemTime::now() - age),
+            message: crate::hints::explain(message).into_owned(),
         }
     }
 }
@@ -55,6 +56,8 @@ struct BrokerSample {
 #[derive(Debug)]
 struct RouteSample {
     state: RouteState,
+    /// When the route was first sampled in that state.
+    state_since: Instant,
     rate: TrafficRate,
     history: TrafficHistory,
     counters: Counters,
@@ -147,15 +150,17 @@ impl Monitor {
     /// Returns the error that is delaying a route now, or else one that caused a drop or dead
     /// letter in the last minute.
     #[must_use]
-    pub fn route_error(
-        &self,
-        route: &RouteId,
-        state: RouteState,
-        reason: Option<&str>,
-    ) -> Option<LastError> {
-        match reason {
-            Some(reason) if is_stuck(state) => Some(LastError::now(reason)),
-            _ => Some(self.routes.lock().get(route)?.last_loss.clone()?.0),
+    pub fn route_error(&self, route: &RouteId, status: &Status, now: Instant) -> Option<LastError> {
+        let routes = self.routes.lock();
+        let sample = routes.get(route);
+        match &status.reason {
+            Some(reason) if is_stuck(status.state) => {
+                let unchanged = sample.filter(|sample| sample.state == status.state);
+                let since = status.since.or(unchanged.map(|sample| sample.state_since));
+                let age = now.saturating_duration_since(since.unwrap_or(now));
+                Some(LastError::new(reason, age))
+            }
+            _ => Some(sample?.last_loss.clone()?.0),
         }
     }
 
@@ -183,6 +188,7 @@ impl Monitor {
                 .entry(route.id().clone())
                 .or_insert_with(|| RouteSample {
                     state: route_state,
+                    state_since: now,
                     rate: TrafficRate::default(),
                     history: TrafficHistory::new(&counters, now),
                     counters,
@@ -190,7 +196,10 @@ impl Monitor {
                 });
             sample.last_loss.take_if(|(_, until)| *until <= now);
             if let Some(error) = describe_loss(&sample.counters, &counters) {
-                sample.last_loss = Some((LastError::now(error), now + LOSS_ERROR_DURATION));
+                sample.last_loss = Some((
+                    LastError::new(&error, Duration::ZERO),
+                    now + LOSS_ERROR_DURATION,
+                ));
             }
             sample.counters = counters;
             if sample.state != route_state {
@@ -205,6 +214,7 @@ impl Monitor {
                 }
 
                 sample.state = route_state;
+                sample.state_since = now;
                 let name = route.name().as_str();
                 let reason = reason.as_deref();
                 let event =
@@ -282,7 +292,11 @@ impl Monitor {
                 .as_ref()
                 .filter(|reason| **reason != NOT_CONNECTED);
             if let Some(error) = reason.map(|reason| &**reason).or(brief_outage) {
-                sample.last_error = Some(LastError::now(error));
+                let error = LastError::new(error, Duration::ZERO);
+                let last = sample.last_error.as_ref();
+                if sample.was_running || last.is_none_or(|last| last.message != error.message) {
+                    sample.last_error = Some(error);
+                }
             }
             sample.connects = broker.connects;
             sample.was_running = broker.is_running();

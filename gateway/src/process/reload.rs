@@ -363,7 +363,6 @@ impl Gateway {
 
     async fn apply(&mut self, next: NextConfig) -> Vec<Change> {
         let config = next.config;
-        self.access.set_demo(None);
         (config.loaded.snapshot).copy_from(&next.snapshot, |_| true);
         if let Some((topology, prepared)) = self.topology.as_mut().zip(next.topology) {
             topology.commit(prepared).await;

@@ -149,7 +149,8 @@ impl Orphan {
             0 => info!(code = "RTE016", %route, %to, "moved all stored messages"),
             left => warn!(
                 code = "RTE017", %route, %to, left,
-                "some stored messages were not moved; see `weida-gateway spool export {route}`"
+                "some stored messages were not moved; see `{}`",
+                crate::hints::command(&format!("spool export {}", crate::hints::word(route.as_str())))
             ),
         }
     }

@@ -7,6 +7,7 @@ use utoipa::ToSchema;
 use weida_engine::adapter::RETURN_SUFFIX;
 
 use crate::config::{DEAD_LETTER_SUFFIX, REPLY_SUFFIX};
+use crate::hints;
 
 /// The state that belongs to one route ID.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -47,14 +48,15 @@ impl OwnedState {
 
     /// Returns the text of the alarm for an ID that no route has.
     pub(crate) fn orphan_alarm(&self) -> String {
-        let id = &self.route;
+        let id = hints::word(&self.route);
         let keep = self.how_to_keep();
         let mut text = format!("state without a route: {self}; to take it back, {keep}");
         if self.messages > 0 {
             let target = if self.is_queue() { "/PATH" } else { "ROUTE" };
-            text += &format!(", or run `weida-gateway spool move {id} --to {target}`");
+            let command = hints::command(&format!("spool move {id} --to {target}"));
+            text += &format!(", or run `{command}`");
         }
-        text += &format!("; to delete it, run `weida-gateway spool discard {id}`");
+        text += &format!("; to delete it, run `{}`", self.discard_command());
         if !self.source_state.is_empty() {
             text += " after deleting any listed object at its broker";
         }
@@ -63,12 +65,15 @@ impl OwnedState {
 
     /// Returns the text of the alarm for objects that a running route no longer reads.
     pub(crate) fn left_behind_alarm(&self) -> String {
-        let id = &self.route;
+        let discard = self.discard_command();
         format!(
             "the route no longer reads {self}; to read it again, restore the route's `from`; to end \
-             this alarm, delete it at the broker and run `weida-gateway spool discard {id}`, which \
-             keeps the route's messages"
+             this alarm, delete it at the broker and run `{discard}`, which keeps the route's messages"
         )
+    }
+
+    fn discard_command(&self) -> String {
+        hints::command(&format!("spool discard {}", hints::word(&self.route)))
     }
 }
 

@@ -87,6 +87,8 @@ struct ReplayedDeadLetter {
     is_handled: bool,
     /// Whether any route reported an outcome other than delivered, dead-lettered or filtered.
     has_failed: bool,
+    /// Whether any route has dead-lettered the message again.
+    is_dead_lettered: bool,
 }
 
 impl ReplayWindow<'_> {
@@ -114,6 +116,7 @@ impl ReplayWindow<'_> {
             pending: self.sources.len(),
             is_handled: false,
             has_failed: false,
+            is_dead_lettered: false,
         };
         self.in_flight.insert(number, dead_letter);
         Some(envelope)
@@ -147,12 +150,17 @@ impl ReplayWindow<'_> {
                     ack.outcome == Outcome::Filtered || ack.outcome.had_no_subscribers();
                 dead_letter.is_handled |= is_handled;
                 dead_letter.has_failed |= !is_handled && !is_filtered;
+                dead_letter.is_dead_lettered |= is_dead_lettered;
                 dead_letter.pending -= 1;
                 if dead_letter.pending > 0 {
                     continue;
                 }
                 let dead_letter = entry.remove();
-                if dead_letter.has_failed || !dead_letter.is_handled {
+                let stays = dead_letter.has_failed || !dead_letter.is_handled;
+                if stays || dead_letter.is_dead_lettered {
+                    self.dead_letters.count_failed_replay();
+                }
+                if stays {
                     self.dead_letters.restore(ack.tag, dead_letter.usage);
                 } else {
                     completed.push(ack.tag);

@@ -46,6 +46,16 @@ pub(crate) struct Unindexed {
     pub(crate) messages: usize,
 }
 
+impl Unindexed {
+    /// Leaves out the dead letters after the number `newest`.
+    pub(crate) fn up_to(mut self, newest: u64) -> Self {
+        self.numbers.end = self.numbers.end.min(newest.saturating_add(1));
+        let left = self.numbers.end.saturating_sub(self.numbers.start);
+        self.messages = self.messages.min(left.try_into().unwrap_or(usize::MAX));
+        self
+    }
+}
+
 /// The dead letters of one route, limited by `dead_letter.max_messages` and `max_bytes`. A single
 /// message may exceed the byte limit.
 ///
@@ -211,6 +221,16 @@ impl DeadLetterQueue {
     #[must_use]
     pub fn evicted(&self) -> u64 {
         self.index.lock().evicted
+    }
+
+    /// Returns how many replays have ended with a dead letter again.
+    pub(crate) fn failed_replays(&self) -> u64 {
+        self.index.lock().failed_replays
+    }
+
+    /// Counts a replay that has ended with a dead letter again.
+    pub(crate) fn count_failed_replay(&self) {
+        self.index.lock().failed_replays += 1;
     }
 
     /// Returns when a dead letter was last evicted.

@@ -58,6 +58,8 @@ struct RouteData {
 struct RecoveredRoute {
     route: String,
     spool: SpoolContents,
+    /// When the first message of the spool arrived, by the store's clock.
+    first_received_at: Option<u64>,
     dead_letters: DeadLetterIndex,
     /// The key of an undecodable row, until it has been reported under the route's name.
     undecodable: Option<Bytes>,
@@ -200,6 +202,7 @@ impl Persistence {
         let key = route_hash(route.as_str());
         let mut routes = self.routes.lock();
         let spool = routes.recovered.get_mut(&key);
+        let first_received_at = spool.as_ref().and_then(|route| route.first_received_at);
         let spool = spool.map_or_else(SpoolContents::default, |recovered| {
             std::mem::take(&mut recovered.spool)
         });
@@ -212,7 +215,11 @@ impl Persistence {
                 "restored queued messages from the store"
             );
         }
-        let spool = Spool::new(self.route_store(&mut routes, route), spool);
+        let spool = Spool::new(
+            self.route_store(&mut routes, route),
+            spool,
+            first_received_at,
+        );
         routes.spools.insert(key, Arc::clone(&spool));
         spool
     }
@@ -412,6 +419,7 @@ impl TableScanner<'_> {
         let mut adopted = 0u64;
         let visit = |_, _, row: Option<(MessageRow<'_>, usize)>| {
             let Some((row, size)) = row else { return };
+            recovered.first_received_at.get_or_insert(row.received_at);
             sampled += 1;
             overhead += (size - row.spooled_bytes()) as u64;
             if row.is_kept_while_room() {

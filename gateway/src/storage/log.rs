@@ -153,8 +153,10 @@ pub(crate) enum FolderError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error(
-        "{0}; nothing was changed. Restore a backup with `weida-gateway store restore FOLDER`, or \
-         give up the data with `weida-gateway store repair --start-empty`"
+        "{0}; nothing was changed. Restore a backup with `{restore}`, or give up the data with \
+         `{repair}`",
+        restore = crate::hints::command("store restore FOLDER"),
+        repair = crate::hints::command("store repair --start-empty")
     )]
     Unreadable(Box<dyn std::error::Error + Send + Sync>),
     #[error(

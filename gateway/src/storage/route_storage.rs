@@ -127,6 +127,10 @@ impl RouteStore for RouteStorage {
         self.spool.recovered.clone()
     }
 
+    fn first_recovered_at(&self) -> Option<Instant> {
+        self.spool.first_recovered_at()
+    }
+
     fn set_spooled_bytes(&self, bytes: u64) {
         self.spool.bytes.store(bytes, Relaxed);
     }

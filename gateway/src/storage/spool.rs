@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use weida_engine::engine::{Rows, SpoolContents, StoreUnavailable};
 use weida_engine::store::Batch;
 use weida_engine::{Envelope, StoreError};
@@ -46,17 +47,30 @@ pub(crate) struct Spool {
     store: Arc<ScopedStore>,
     /// The contents of the spool at startup.
     pub(super) recovered: SpoolContents,
+    /// When the first of those messages arrived, by the store's clock.
+    first_received_at: Option<u64>,
     /// The payload bytes of the messages that are only in the spool.
     pub(super) bytes: AtomicU64,
 }
 
 impl Spool {
-    pub(super) fn new(store: Arc<ScopedStore>, recovered: SpoolContents) -> Arc<Self> {
+    pub(super) fn new(
+        store: Arc<ScopedStore>,
+        recovered: SpoolContents,
+        first_received_at: Option<u64>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             store,
             bytes: AtomicU64::new(recovered.bytes),
             recovered,
+            first_received_at,
         })
+    }
+
+    /// Returns when the first message that the spool held at startup arrived.
+    pub(super) fn first_recovered_at(&self) -> Option<Instant> {
+        let now = Instant::now();
+        now.checked_sub(self.store.clock.age(self.first_received_at?, now))
     }
 
     pub(super) fn stored_bytes(&self) -> u64 {

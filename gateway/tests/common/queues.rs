@@ -28,6 +28,11 @@ pub(crate) struct Hub {
 impl Hub {
     /// `tables` follows the keys of the weida listener.
     pub(crate) fn run(tables: &str) -> Self {
+        Self::run_with(tables, |_| {})
+    }
+
+    /// Like [`run`](Self::run), and calls `prepare` before the start.
+    pub(crate) fn run_with(tables: &str, prepare: impl FnOnce(&BlockingGateway)) -> Self {
         let identity = Identity::generate().unwrap();
         let address = free_address();
         let mut gateway = BlockingGateway::new(&format!(
@@ -36,6 +41,7 @@ impl Hub {
             [[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '{address}'\n{tables}"
         ));
         gateway.write("key", &identity.to_pem().unwrap());
+        prepare(&gateway);
         gateway.start();
         let config = RuntimeConfig {
             reconnect: ReconnectPolicy {

@@ -104,11 +104,12 @@ impl Api {
         loop {
             if let Some((_, address)) = gateway.line().await.split_once("http://") {
                 let address = address.trim_end_matches('/').to_owned();
+                let token = std::fs::read_to_string(folder.join("admin_token")).expect("a token");
                 return (
                     gateway,
                     Self {
                         address,
-                        authorization: String::new(),
+                        authorization: format!("Authorization: Bearer {}\r\n", token.trim_end()),
                     },
                 );
             }

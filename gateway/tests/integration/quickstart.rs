@@ -180,72 +180,27 @@ async fn signal_during_startup_exits_0() {
 }
 
 #[tokio::test]
-async fn only_the_local_dashboard_of_a_demo_needs_no_token() {
-    let folder = tempfile::tempdir().unwrap();
+async fn dashboard_needs_the_token_that_is_printed_only_at_a_terminal() {
     let pause = "routes/mqtt-to-weida:pause";
-    let (plain, api) = Api::start(folder.path(), &[]).await;
-    assert_eq!(
-        api.request("POST", pause, &api.same_origin()).await.0,
-        "403"
-    );
-    assert_eq!(plain.stop().await.code(), Some(0));
-
-    // The unedited configuration of the first run is regenerated for the demo.
-    let (demo, api) = Api::start(folder.path(), &["--demo"]).await;
-    for (headers, status) in [
-        (
-            "Host: localhost:7480\r\nOrigin: http://localhost:7480",
-            "200",
-        ),
-        ("Host: [::1]:7480\r\nOrigin: http://[::1]:7480", "200"),
-        ("Host: 127.0.0.1:7480\r\nOrigin: http://evil.example", "403"),
-        (
-            "Host: 127.0.0.1:7480\r\nOrigin: http://127.0.0.1:8000",
-            "403",
-        ),
-        ("Host: 127.0.0.1:7480\r\nOrigin: null", "403"),
-        ("Host: 127.0.0.1:7480\r\nSec-Fetch-Site: cross-site", "403"),
-        // DNS rebinding: same origin, but under another name.
-        (
-            "Host: evil.example:7480\r\nOrigin: http://evil.example:7480",
-            "403",
-        ),
-        ("Host: evil:7480\r\nOrigin: http://evil:7480", "403"),
-    ] {
+    for more in [&["--log", "debug"][..], &["--demo"]] {
+        let folder = tempfile::tempdir().unwrap();
+        let (mut gateway, mut api) = Api::start(folder.path(), more).await;
+        let file = folder.path().join("admin_token");
         assert_eq!(
-            api.request("POST", pause, headers).await.0,
-            status,
-            "{headers}"
+            gateway.line().await,
+            format!("  Token in   {}", file.display())
         );
+        api.call("POST", pause).await;
+        api.authorization.clear();
+        for (method, path) in [("POST", pause), ("GET", "config")] {
+            assert_eq!(api.request(method, path, &api.same_origin()).await.0, "401");
+        }
+        gateway.signal(Signal::Term);
+        assert_eq!(gateway.wait().await.code(), Some(0));
+        let output = [gateway.process.stdout(), gateway.process.stderr()].concat();
+        let token = std::fs::read_to_string(file).unwrap();
+        assert!(!output.concat().contains(token.trim_end()));
     }
-    for path in ["drain", "reload", "config:check"] {
-        assert_eq!(
-            api.request("POST", path, &api.same_origin()).await.0,
-            "403",
-            "{path}"
-        );
-    }
-    assert_eq!(demo.stop().await.code(), Some(0));
-
-    // An edited configuration may route real messages.
-    edit(folder.path(), &[("[admin]", "# edited\n[admin]")]);
-    let (demo, api) = Api::start(folder.path(), &["--demo"]).await;
-    assert_eq!(
-        api.request("POST", pause, &api.same_origin()).await.0,
-        "403"
-    );
-    assert_eq!(demo.stop().await.code(), Some(0));
-
-    // A configured token stays required.
-    let token = "[admin]\ntoken = \"a-token-for-this-test-only\"";
-    let inline = "[gateway]\nallow_inline_secrets = true";
-    edit(folder.path(), &[("[admin]", token), ("[gateway]", inline)]);
-    let (demo, api) = Api::start(folder.path(), &["--demo"]).await;
-    assert_eq!(
-        api.request("POST", pause, &api.same_origin()).await.0,
-        "401"
-    );
-    assert_eq!(demo.stop().await.code(), Some(0));
 }
 
 #[tokio::test]

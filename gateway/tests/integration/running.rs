@@ -11,6 +11,7 @@ mod operators;
 mod own_file;
 mod paths;
 mod polling;
+mod privacy;
 mod probe;
 mod queues;
 mod refusals;

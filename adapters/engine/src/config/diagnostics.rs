@@ -399,6 +399,15 @@ impl Diagnostics {
         self
     }
 
+    /// Replaces the help of each diagnostic with the result of `change`.
+    #[must_use]
+    pub fn map_help(mut self, change: impl Fn(&str) -> String) -> Self {
+        for entry in &mut self.entries {
+            entry.help = change(&entry.help);
+        }
+        self
+    }
+
     /// Formats the first 100 diagnostics with source excerpts, and counts the rest.
     #[must_use]
     pub fn to_text(&self, colors: bool) -> String {

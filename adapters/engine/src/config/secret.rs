@@ -176,7 +176,8 @@ impl Secret {
     }
 
     /// Returns the file that the secret comes from.
-    pub(super) fn path(&self) -> Option<&Path> {
+    #[must_use]
+    pub fn path(&self) -> Option<&Path> {
         self.file.as_ref().map(|file| &*file.path)
     }
 }

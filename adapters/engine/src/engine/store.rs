@@ -4,6 +4,8 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use crate::BoxFuture;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Reason};
@@ -15,6 +17,11 @@ use crate::message::outcome::{DropCause, Reason};
 pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     /// Describes the rows that were in the spool when the process started.
     fn recovered(&self) -> SpoolContents;
+
+    /// Returns when the first of those rows arrived, if that is known.
+    fn first_recovered_at(&self) -> Option<Instant> {
+        None
+    }
 
     /// Reports the payload bytes of the messages that are only in the spool, so that the store knows
     /// whether the spool is empty.

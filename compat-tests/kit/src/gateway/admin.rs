@@ -8,8 +8,35 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 
-use super::{Gateway, listener_address, port_of};
+use super::{Gateway, GatewayBuilder, listener_address, port_of};
 use crate::{TIMEOUT, eventually_some};
+
+/// The places of the admin socket in a gateway's folder.
+const SOCKETS: [&str; 2] = ["data/admin.sock", "admin.sock"];
+
+impl GatewayBuilder {
+    /// Like [`Gateway::try_request`], over the admin socket of whichever gateway runs in the folder.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no such socket, or if no HTTP response arrives within [`TIMEOUT`].
+    pub async fn request_locally(&self, method: &str, target: &str) -> io::Result<(u16, String)> {
+        let stream = self
+            .connect_locally()
+            .await
+            .ok_or(io::ErrorKind::NotFound)?;
+        exchange(stream, method, target, "Host: localhost\r\n").await
+    }
+
+    async fn connect_locally(&self) -> Option<UnixStream> {
+        for socket in SOCKETS {
+            if let Ok(stream) = UnixStream::connect(self.path(socket)).await {
+                return Some(stream);
+            }
+        }
+        None
+    }
+}
 
 impl Gateway {
     /// Returns the address of the admin API.
@@ -37,7 +64,8 @@ impl Gateway {
 
     /// Sends a request without a body, and returns the status and the body of the response.
     ///
-    /// Without a token, it prefers the socket `data/admin.sock`, which needs none.
+    /// Without a token, it prefers the admin socket, because the address then shows only states and
+    /// counters.
     ///
     /// # Errors
     ///
@@ -45,7 +73,7 @@ impl Gateway {
     pub async fn try_request(&self, method: &str, target: &str) -> io::Result<(u16, String)> {
         let token = self.builder.token.as_deref();
         if token.is_none()
-            && let Ok(stream) = UnixStream::connect(self.path("data/admin.sock")).await
+            && let Some(stream) = self.builder.connect_locally().await
         {
             return exchange(stream, method, target, "Host: localhost\r\n").await;
         }

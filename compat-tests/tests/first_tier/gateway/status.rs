@@ -20,7 +20,9 @@ async fn status_works_as_a_probe() {
         assert_eq!(code, Some(0), "{stderr}");
         assert!(out.is_empty(), "a probe is silent");
     }
-    let (code, out, _) = run_command(&binary, &["status", "--json", "--url", admin], b"").await;
+    let token = ready["token_file"].as_str().unwrap();
+    let arguments = ["status", "--json", "--url", admin, "--token-file", token];
+    let (code, out, _) = run_command(&binary, &arguments, b"").await;
     assert_eq!(code, Some(0));
     let status: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!(

@@ -6,7 +6,7 @@ use lapin::options::{BasicPublishOptions, ExchangeDeclareOptions, ExchangeDelete
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, ExchangeKind};
 use weida_compat_tests::peers::rabbit::{Client, Rabbit};
-use weida_testkit::{Gateway, Signal, eventually_some, http_get};
+use weida_testkit::{Gateway, Signal, eventually_some};
 
 use crate::amqp::fidelity::{configuration, route};
 use crate::amqp::harness::TIMEOUT;
@@ -37,7 +37,7 @@ fn text(text: &str) -> AMQPValue {
 async fn start(folder: &std::path::Path, configuration: &str) -> Gateway {
     let gateway = Gateway::run_in(folder.to_owned(), configuration).await;
     let is_ready = || async {
-        let routes = http_get(&gateway.admin, "/api/v1/routes").await;
+        let routes = gateway.page("/api/v1/routes").await;
         let routes: serde_json::Value = serde_json::from_str(&routes).unwrap();
         let mut routes = routes["items"].as_array().unwrap().iter();
         routes

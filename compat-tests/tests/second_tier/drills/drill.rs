@@ -16,6 +16,8 @@ use weida_testkit::{
 /// The longest delay and duration of an alarm. A busy machine must get to see each within it.
 pub(super) const ALARM_TIMER: Duration = Duration::from_secs(15);
 const SCREEN_LINES: usize = 24;
+/// Prometheus needs it for the alarms whose subject is a site or a file.
+const TOKEN: &str = "a-token-for-the-drills";
 
 const DEVICES: &str = "
 gateway.data_dir = 'data'
@@ -51,6 +53,7 @@ impl Servers {
             "rule_files": [concat!(env!("CARGO_MANIFEST_DIR"), "/../docker/prometheus/alerts.yml")],
             "scrape_configs": [{
                 "job_name": "weida-gateway",
+                "authorization": { "credentials": TOKEN },
                 "static_configs": [{ "targets": Vec::from_iter(targets.values()) }],
             }],
         });
@@ -95,8 +98,11 @@ pub(super) struct Drill<'a> {
 /// Returns a gateway with the MQTT listener `devices`, whose table `tables` continues.
 pub(super) fn gateway_at(admin: SocketAddr, tables: &str) -> GatewayBuilder {
     Gateway::builder()
-        .config(&format!("admin.bind = '{admin}'{DEVICES}{tables}"))
+        .config(&format!(
+            "admin.bind = '{admin}'\nadmin.token = '{TOKEN}'{DEVICES}{tables}"
+        ))
         .env("WEIDA_ALARM_TIMER", format!("{}s", ALARM_TIMER.as_secs()))
+        .token(TOKEN)
         .grace(Duration::ZERO)
 }
 

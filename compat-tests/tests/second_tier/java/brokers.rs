@@ -7,9 +7,7 @@ use serde_json::{Value, json};
 use weida_compat_tests::peers::java::{Artemis, BrokerJ, Classic, Jms};
 use weida_compat_tests::report;
 use weida_testkit::gateway::base_config;
-use weida_testkit::{
-    Gateway, TIMEOUT, bin, eventually_some, free_address, http_get, mosquitto, run_command,
-};
+use weida_testkit::{Gateway, TIMEOUT, bin, eventually_some, free_address, mosquitto, run_command};
 
 /// Returns the configuration of a recipe in the cookbook, with local addresses and no login.
 fn recipe(title: &str, mosquitto: SocketAddr, artemis: SocketAddr) -> String {
@@ -39,7 +37,7 @@ fn bus(address: SocketAddr, routes: &[(&str, &str, &str)]) -> String {
 async fn wait_for(gateway: &Gateway, name: &str, is_expected: fn(&Value) -> bool) -> Value {
     let status = async || -> Value {
         let path = format!("/api/v1/routes/{name}");
-        serde_json::from_str(&http_get(&gateway.admin, &path).await).unwrap()
+        serde_json::from_str(&gateway.page(&path).await).unwrap()
     };
     let found = eventually_some(
         || async { Some(status().await).filter(is_expected) },

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weida_compat_tests::peers::java::{Artemis, Jms};
 use weida_testkit::gateway::base_config;
-use weida_testkit::{Gateway, TIMEOUT, eventually_some, http_get};
+use weida_testkit::{Gateway, TIMEOUT, eventually_some};
 
 /// Starts a gateway whose routes, given by name and filters, publish to `out/NAME`.
 async fn start(folder: &Path, artemis: &Artemis, keys: &str, routes: &[(&str, &str)]) -> Gateway {
@@ -23,7 +23,7 @@ async fn start(folder: &Path, artemis: &Artemis, keys: &str, routes: &[(&str, &s
     }
     let gateway = Gateway::run_in(folder.to_owned(), &base_config(&config)).await;
     let is_subscribed = || async {
-        let page = http_get(&gateway.admin, "/api/v1/routes").await;
+        let page = gateway.page("/api/v1/routes").await;
         let page: serde_json::Value = serde_json::from_str(&page).unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
         let mut routes = page["items"].as_array().unwrap().iter();

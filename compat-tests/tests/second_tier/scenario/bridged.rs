@@ -5,9 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Subscriber, TransferMeta, Trust};
-use weida_testkit::{
-    Gateway, Process, Ready, TIMEOUT, free_port, http_get, mosquitto, run_command,
-};
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, free_port, mosquitto, run_command};
 
 /// Returns the example configuration for existing brokers from `docs/guides/protocols/mqtt.md`.
 fn documented_config() -> String {
@@ -145,7 +143,7 @@ async fn documented_bridge_example_runs() {
     gateway.wait_for_metric(delivered, 1.0).await;
     let up = gateway.metric(r#"weida_gateway_broker_up{broker="mosquitto"}"#);
     assert_eq!(up.await, Some(1.0));
-    let status = http_get(&format!("http://127.0.0.1:{admin}"), "/api/v1/status").await;
+    let status = gateway.page("/api/v1/status").await;
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
     let broker = &status["brokers"][0];
     assert_eq!(broker["state"], "running", "{broker}");

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida_testkit::gateway::base_config;
 use weida_testkit::{
-    Gateway, Process, Ready, TIMEOUT, TcpRelay, eventually, eventually_some, free_port, http_get,
-    is_long, run_command,
+    Gateway, Process, Ready, TIMEOUT, TcpRelay, eventually, eventually_some, free_port, is_long,
+    run_command,
 };
 
 use crate::scenario::killed::mosquitto;
@@ -62,7 +62,7 @@ bind = "127.0.0.1:{admin}"
         reader.wait_for_line("got mine/x", TIMEOUT).await.is_some(),
         "the client is still connected"
     );
-    let page = http_get(&format!("http://127.0.0.1:{admin}"), "/api/v1/refusals").await;
+    let page = gateway.page("/api/v1/refusals").await;
     let audit = || std::fs::read_to_string(folder.join("data/audit.jsonl")).unwrap_or_default();
     for op in ["publish", "subscribe"] {
         assert!(page.contains(&format!("\"op\":\"{op}\"")), "{op}: {page}");

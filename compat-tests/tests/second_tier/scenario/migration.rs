@@ -4,7 +4,7 @@ use std::path::Path;
 
 use weida_compat_tests::{python, script};
 use weida_testkit::mosquitto::{ANONYMOUS, MosquittoBuild};
-use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_port, http_get, mosquitto, run_command};
+use weida_testkit::{Gateway, Process, TIMEOUT, bin, free_port, mosquitto, run_command};
 
 /// Makes certificates as most Mosquitto tutorials do. `server.crt` has no extensions, which is
 /// X.509 version 1 before OpenSSL 3.2. `no-san.crt` is version 3. `self.crt` has `CA:TRUE`.
@@ -111,7 +111,7 @@ async fn home_made_certificates_are_explained_and_accepted_by_their_pin() {
         .await;
         assert!(gateway.process.wait_for_line(&key, TIMEOUT).await.is_some());
         let has_pin = || async {
-            let status = http_get(&gateway.admin, "/api/v1/status").await;
+            let status = gateway.page("/api/v1/status").await;
             status.contains(&key).then_some(())
         };
         assert!(

@@ -74,7 +74,7 @@ impl Hop {
         };
         eventually_some(arrives, TIMEOUT).await.unwrap();
         hop.reader.recv().await.unwrap();
-        let peers = weida_testkit::http_get(&hop.gateway.admin, "/api/v1/peers").await;
+        let peers = hop.gateway.page("/api/v1/peers").await;
         assert!(peers.contains(r#""subscriptions":1,"#), "{peers}");
         hop
     }

@@ -14,8 +14,7 @@ use weida_compat_tests::peers::rabbit;
 use weida_compat_tests::peers::rabbit::Rabbit;
 use weida_testkit::gateway::{GENERATION, base_config};
 use weida_testkit::{
-    Gateway, NatsServer, NatsVersion, Process, TIMEOUT, bin, free_port, http_get, mosquitto,
-    run_command,
+    Gateway, NatsServer, NatsVersion, Process, TIMEOUT, bin, free_port, mosquitto, run_command,
 };
 
 /// The time limit of each step. It covers JetStream's default `ack_wait`.
@@ -362,7 +361,7 @@ impl Worker {
     }
 
     pub(crate) async fn api(&self, path: &str) -> Value {
-        let body = http_get(&self.gateway.admin, &format!("/api/v1/{path}")).await;
+        let body = self.gateway.page(&format!("/api/v1/{path}")).await;
         serde_json::from_str(&body).unwrap()
     }
 

@@ -44,7 +44,7 @@ async fn anonymous_request_with_domain_host_is_rejected() {
         request.extensions_mut().insert(ConnectInfo(client));
         let host = host.parse().unwrap();
         request.headers_mut().insert(header::HOST, host);
-        let result = access.authorize(&request, Role::View);
+        let result = access.identify(&request);
         result.map(|caller| caller.role)
     };
     for host in [
@@ -116,30 +116,4 @@ fn token_file_assigns_a_role_per_line() {
         assert_eq!(parse_tokens(&Secret::new(text)), Err(line));
     }
     assert!(Role::View < Role::Operate && Role::Operate < Role::Admin);
-}
-
-#[tokio::test(start_paused = true)]
-async fn open_demo_needs_no_token_until_it_ends() {
-    let access = AccessControl::new(&admin_config(Some("secret"), false), None);
-    let is_allowed = |path: &str, required: Role| {
-        let mut request = Request::new(Body::empty());
-        *request.uri_mut() = path.parse().unwrap();
-        let client = ClientInfo::new(Origin::Net("10.88.0.1:5".parse().unwrap()));
-        request.extensions_mut().insert(ConnectInfo(client));
-        let host = "127.0.0.1:7480".parse().unwrap();
-        request.headers_mut().insert(header::HOST, host);
-        access.admit(&request, required).is_ok()
-    };
-    let allowed = || {
-        [
-            is_allowed("/api/v1/status", Role::View),
-            is_allowed("/api/v1/routes/a:pause", Role::Operate),
-            is_allowed("/api/v1/reload", Role::Operate),
-        ]
-    };
-    assert_eq!(allowed(), [false; 3]);
-    access.set_demo(Some(DemoAccess { is_open: true }));
-    assert_eq!(allowed(), [true, true, false]);
-    access.set_demo(None);
-    assert_eq!(allowed(), [false; 3]);
 }

@@ -1,12 +1,12 @@
 // Entry point of the dashboard: header, navigation, dialogs, actions and keyboard shortcuts.
 
-import { request, forgetToken, hasToken, onTokenRequired } from "./api.js";
-import { patchChildren, h, plural, time } from "./dom.js";
+import { request, forgetToken, hasToken, onTokenRequired, setToken, takeTokenFromLink } from "./api.js";
+import { patchChildren, h, bytes, plural, time } from "./dom.js";
 import { chartOptions } from "./history.js";
 import { overview } from "./overview.js";
 import { problemCount } from "./problems.js";
 import { routeDetail, routeList } from "./routes.js";
-import { clearLists, loadDay, loadPart, refresh, setActiveLists, start, store } from "./store.js";
+import { clearLists, loadDay, loadPart, refresh, routes, setActiveLists, start, store } from "./store.js";
 import { publish, resetTap, startTap, stopTap, tryMessage } from "./tap.js";
 import {
   cluster,
@@ -18,11 +18,19 @@ import {
   sessions,
   sites,
 } from "./views.js";
-import { button, details, resetSelection, selection, visible } from "./widgets.js";
+import { VIEW_ACTIONS, button, details, empty, panel, resetSelection, selection, visible } from "./widgets.js";
 
 const encode = encodeURIComponent;
 
-/** The views. `name` is the part of the URL after the ID, and `lists` returns API paths by list. */
+/** The characters of a dead letter's payload that are shown. */
+const MAX_PAYLOAD_CHARS = 65_536;
+const TOKEN_SOURCE =
+  "The token is in the file that admin.token_file names, usually admin_token beside the configuration.";
+
+/**
+ * The views. `name` is the part of the URL after the ID, and `lists` returns API paths by list. One
+ * that `needsToken` has nothing to show without one.
+ */
 const VIEWS = [
   { id: "", title: "Overview", draw: (_name, width, unit) => overview(width, unit) },
   {
@@ -33,12 +41,13 @@ const VIEWS = [
   {
     id: "connections",
     title: "Connections",
-    lists: () => ({ listeners: "listeners", peers: "peers" }),
+    lists: () => ({ listeners: "listeners", ...(!isAnonymous() && { peers: "peers" }) }),
     draw: connections,
   },
   {
     id: "sessions",
     title: "Sessions",
+    needsToken: true,
     lists: (name) =>
       name
         ? {
@@ -51,12 +60,14 @@ const VIEWS = [
   {
     id: "refusals",
     title: "Rejections",
+    needsToken: true,
     lists: () => ({ refusals: "refusals" }),
     draw: rejections,
   },
   {
     id: "deadletters",
     title: "Dead letters",
+    needsToken: true,
     lists: (name) => {
       const query = name ? `?route=${encode(name)}` : "";
       return { deadletters: `deadletters${query}`, reasons: `deadletters:groups${query}` };
@@ -67,12 +78,15 @@ const VIEWS = [
   {
     id: "sites",
     title: "Sites",
+    needsToken: true,
     lists: () => ({ sites: "sites" }),
     draw: sites,
     isHidden: () => !store.status?.site_count && !store.status?.denied_peers.length,
   },
-  { id: "cluster", title: "Cluster", draw: cluster, isHidden: () => !store.status?.cluster },
+  { id: "cluster", title: "Cluster", needsToken: true, draw: cluster, isHidden: () => !store.status?.cluster },
 ];
+const isAnonymous = () => store.status?.anonymous;
+const isLocked = (view) => view.needsToken && isAnonymous();
 const availableViews = () => VIEWS.filter((view) => !view.isHidden?.());
 
 const $ = (id) => document.getElementById(id);
@@ -88,7 +102,8 @@ const currentView = () => {
 
 function header() {
   const status = store.status;
-  const fingerprint = status.fingerprint.replace("sha256:", "");
+  const fingerprint = status.fingerprint?.replace("sha256:", "");
+  const state = store.online ? status.state : "unreachable";
   // A problem changes the state only once it has lasted long enough for an alarm.
   const caution = problemCount() > 0 ? " with-problems" : "";
   return [
@@ -98,7 +113,7 @@ function header() {
       h("img", { src: "/dashboard/icon.svg", alt: "", width: 32, height: 32 }),
       h("h1", {}, status.name),
     ),
-    h("span", { class: `ready ${status.state}${caution}`, "data-key": "state" }, status.state),
+    h("span", { class: `ready ${state}${caution}`, "data-key": "state" }, state),
     h(
       "dl",
       {},
@@ -106,14 +121,14 @@ function header() {
         ["Uptime", time(status.uptime_seconds)],
         ["Version", status.version],
         ["Config generation", String(status.generation)],
-        ...(status.cluster ? [["Cluster", status.cluster.name]] : []),
-        ...(status.cluster?.role === "standby"
+        ...(status.cluster?.name ? [["Cluster", status.cluster.name]] : []),
+        ...(status.cluster?.name && status.cluster.role === "standby"
           ? [["Active gateway", status.cluster.active ?? "none"]]
           : []),
       ].map(([title, value]) =>
         h("div", { "data-key": title }, h("dt", {}, title), h("dd", {}, value)),
       ),
-      h(
+      fingerprint && h(
         "div",
         { "data-key": "key" },
         h("dt", {}, "Fingerprint"),
@@ -163,11 +178,29 @@ function header() {
   ];
 }
 
+const tokenHelp = () =>
+  button("enable-actions", null, isAnonymous() ? "How to create a token" : "How to enable actions");
+
 function readOnlyNotice() {
-  const { read_only: isReadOnly, anonymous } = store.status;
-  const cause = anonymous ? "you have no admin token" : "your role is “view”";
-  const help = button("enable-actions", null, "How to enable actions");
-  return isReadOnly ? [h("span", {}, h("b", {}, "Read-only"), `, because ${cause}.`), help] : [];
+  const text = isAnonymous()
+    ? [h("b", {}, "Only states and counters"), ", because this gateway has no admin token."]
+    : [h("b", {}, "Read-only"), ", because your role is “view”."];
+  return store.status.read_only ? [h("span", {}, text), tokenHelp()] : [];
+}
+
+const lockedView = ({ title }) => panel(title, null, empty("This view needs an admin token."), tokenHelp());
+
+function offlineNotice() {
+  const problem = store.refusal ? `The gateway rejects this page: ${store.refusal}.` : "Cannot reach the gateway.";
+  const time = store.updatedAt?.toLocaleTimeString("en-GB");
+  return `${problem} ${time ? `Showing its state of ${time} while reconnecting.` : "Trying again."}`;
+}
+
+function drawSignedOut() {
+  patchChildren($("header"), [h("h1", {}, "weida gateway")]);
+  for (const id of ["tabs", "access"]) $(id).replaceChildren();
+  const signInButton = button("sign-in", null, "Enter a token", { class: "main" });
+  patchChildren($("main"), [panel("Not signed in", null, empty(TOKEN_SOURCE), signInButton)]);
 }
 
 let frameRequest = 0;
@@ -175,11 +208,10 @@ let frameRequest = 0;
 function draw() {
   cancelAnimationFrame(frameRequest);
   frameRequest = requestAnimationFrame(() => {
-    const notice = store.online
-      ? ""
-      : "Cannot reach the gateway. Showing the last known state while reconnecting.";
+    const notice = store.online || store.signInReason ? "" : offlineNotice();
     $("offline").hidden = notice === "";
     if ($("offline").textContent !== notice) $("offline").textContent = notice;
+    if (store.signInReason) return drawSignedOut();
     if (!store.status) return;
     const { view, name } = currentView();
     const problems = problemCount();
@@ -208,16 +240,18 @@ function draw() {
     const width = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft);
     // A hidden page has no width. The resize observer redraws it once it is shown.
     if (width < 10 * unit) return;
-    patchChildren(main, [view.draw(name, width, unit)]);
+    patchChildren(main, [isLocked(view) ? lockedView(view) : view.draw(name, width, unit)]);
+    reportFailedReplays();
   });
 }
 
 function loadLists() {
   const { view, name } = currentView();
-  setActiveLists(view.lists?.(name) ?? {});
+  setActiveLists(isLocked(view) ? {} : (view.lists?.(name) ?? {}));
 }
 
 function navigate() {
+  if (takeTokenFromLink()) return location.reload();
   resetSelection();
   resetTap();
   clearLists();
@@ -241,7 +275,7 @@ function dialog(title, content, buttons) {
       h(
         "p",
         { class: "actions" },
-        buttons.map(([value, text, kind]) => h("button", { value, class: kind }, text)),
+        buttons.map(([value, text, kind, autofocus]) => h("button", { value, class: kind, autofocus }, text)),
       ),
     ),
   );
@@ -252,7 +286,8 @@ function dialog(title, content, buttons) {
   );
 }
 
-onTokenRequired(async (reason) => {
+/** Prompts for a token until the user enters one or cancels. */
+async function signIn(reason) {
   const input = h("input", { type: "password", id: "token", autocomplete: "off", autofocus: true });
   const answer = await dialog(
     "Authentication required",
@@ -266,7 +301,21 @@ onTokenRequired(async (reason) => {
       ["", "Cancel", ""],
     ],
   );
-  return answer === "ok" && input.value !== "" ? input.value : null;
+  if (answer !== "ok") return;
+  if (setToken(input.value)) location.reload();
+  else await signIn("A token consists of ASCII characters, without quotes around it.");
+}
+
+onTokenRequired((reason) => {
+  if (store.signInReason) return;
+  store.signInReason = reason;
+  resetTap();
+  draw();
+  // An open confirmation must not take the answer to the prompt for its own.
+  const element = $("dialog");
+  if (!element.open) return void signIn(reason);
+  element.addEventListener("close", () => signIn(reason), { once: true });
+  element.close("");
 });
 
 function toast(text, isError = false) {
@@ -278,8 +327,33 @@ function toast(text, isError = false) {
 const confirmAction = async (title, text, confirmLabel) =>
   (await dialog(title, h("p", {}, text), [
     ["yes", confirmLabel, "danger"],
-    ["", "Cancel", ""],
+    ["", "Cancel", "", true],
   ])) === "yes";
+
+/** For each route with a replay from this page, how many of its replays have failed so far. */
+const replayFailures = new Map();
+
+const failedReplays = (name) => routes().find((route) => route.name === name)?.failed_replays ?? 0;
+
+function reportFailedReplays() {
+  for (const [name, before] of replayFailures) {
+    const now = failedReplays(name);
+    replayFailures.set(name, now);
+    if (now > before)
+      toast(`The replay failed for ${plural(now - before, "message")} of ${name}. See its dead letters for the error.`, true);
+  }
+}
+
+async function replay(route, path) {
+  replayFailures.set(route, failedReplays(route));
+  return request(path, "POST");
+}
+
+/** Returns a group of dead letters as the page shows it, and the query that selects no newer one. */
+function shownGroup(route, group) {
+  const shown = store.lists.reasons.items.find((item) => item.id === group && item.newest.route === route);
+  return { ...shown, query: new URLSearchParams({ route, group, up_to: shown.newest.id }) };
+}
 
 /** The handlers of `data-action` and `data-submit`. One that returns text has changed the gateway. */
 const ACTIONS = {
@@ -295,47 +369,45 @@ const ACTIONS = {
     await request(`/api/v1/brokers/${encode(name)}:reconnect`, "POST");
     return `Reconnecting to ${name}.`;
   },
-  async end(number) {
+  async end(number, client) {
     const text = "The client can reconnect immediately. A persistent session is kept.";
-    if (!(await confirmAction("Disconnect this client?", text, "Disconnect"))) return null;
+    if (!(await confirmAction(`Disconnect “${visible(client)}”?`, text, "Disconnect"))) return null;
     const { ended } = await request(`/api/v1/sessions/${encode(number)}`, "DELETE");
     return ended > 0 ? "Client disconnected." : "The client was already disconnected.";
   },
   async replay(id) {
-    await request(`/api/v1/deadletters/${encode(id)}:replay`, "POST");
+    await replay(id.slice(0, id.lastIndexOf(".")), `/api/v1/deadletters/${encode(id)}:replay`);
     return "Message queued for replay.";
   },
   async "replay-all"(route, group) {
-    const query = new URLSearchParams({ route, ...(group && { group }) });
-    const { messages } = await request(`/api/v1/deadletters:replay?${query}`, "POST");
+    const query = group ? shownGroup(route, group).query : new URLSearchParams({ route });
+    const { messages } = await replay(route, `/api/v1/deadletters:replay?${query}`);
     return `Messages queued for replay: ${messages}.`;
   },
   async discard(id) {
-    if (!(await confirmAction("Discard this message?", "This cannot be undone.", "Discard")))
-      return null;
+    const { route, topic } = store.lists.deadletters.items.find((letter) => letter.id === id);
+    const text = `This cannot be undone. It deletes the message of ${route} with the topic “${visible(topic)}”.`;
+    if (!(await confirmAction(`Discard the dead letter ${id}?`, text, "Discard"))) return null;
     await request(`/api/v1/deadletters/${encode(id)}`, "DELETE");
     return "Message discarded.";
   },
   async "discard-group"(route, group) {
-    const { messages, newest } = store.lists.reasons.items.find(
-      (item) => item.id === group && item.newest.route === route,
-    );
+    const { messages, newest, query } = shownGroup(route, group);
     const title = `Discard ${plural(messages, "dead letter")} of ${route}?`;
-    const text = `This cannot be undone. It deletes all with this error: ${visible(newest.error)}`;
+    const text = `This cannot be undone. It deletes those with this error: ${visible(newest.error)}`;
     if (!(await confirmAction(title, text, "Discard"))) return null;
-    const query = new URLSearchParams({ route, group });
     const done = await request(`/api/v1/deadletters:discard?${query}`, "POST");
     return `Messages discarded: ${done.messages}.`;
   },
   async purge(path) {
     const text = "This deletes the messages that wait for a consumer, and cannot be undone.";
-    if (!(await confirmAction("Purge this queue?", text, "Purge"))) return null;
+    if (!(await confirmAction(`Purge ${visible(path)}?`, text, "Purge"))) return null;
     const { messages } = await request(`/api/v1/queues:purge?path=${encode(path)}`, "POST");
     return `Messages purged: ${messages}.`;
   },
   async "delete-queue"(path) {
     const text = "This also deletes its messages, and cannot be undone.";
-    if (!(await confirmAction("Delete this subscription?", text, "Delete"))) return null;
+    if (!(await confirmAction(`Delete the subscription ${visible(path)}?`, text, "Delete"))) return null;
     await request(`/api/v1/queues:delete?path=${encode(path)}`, "POST");
     return "Subscription deleted.";
   },
@@ -346,11 +418,19 @@ const ACTIONS = {
   payload: async (id) => {
     const deadLetter = await request(`/api/v1/deadletters/${encode(id)}?payload=1`);
     const text = deadLetter.payload ?? deadLetter.payload_hex ?? "";
+    const isHex = deadLetter.payload_hex !== undefined;
+    const shown = text.slice(0, isHex ? 2 * MAX_PAYLOAD_CHARS : MAX_PAYLOAD_CHARS);
+    const shownBytes = isHex ? shown.length / 2 : new Blob([shown]).size;
+    const notes = [
+      isHex && "The payload is not UTF-8, so it is shown in hex.",
+      shown !== text && `Only the first ${bytes(shownBytes)} of ${bytes(deadLetter.payload_bytes)} are shown.`,
+    ].filter(Boolean);
     await dialog(
       visible(deadLetter.topic),
       [
         h("p", { class: "error" }, visible(deadLetter.error)),
-        h("pre", { tabindex: "0" }, visible(text.slice(0, 65_536))),
+        notes.length > 0 && h("p", {}, notes.join(" ")),
+        h("pre", { tabindex: "0" }, visible(shown)),
         deadLetter.meta.length > 0 && details(deadLetter.meta.map((pair) => pair.map(visible))),
       ],
       [["", "Close", "main"]],
@@ -373,16 +453,16 @@ const ACTIONS = {
     const withoutToken = [
       h("p", {}, "1. Create a token in the folder of the configuration file. The gateway must be able to read it."),
       h("pre", { tabindex: "0" }, "openssl rand -hex 32 | install -m 640 /dev/stdin admin_token\nchgrp --reference=. admin_token"),
-      h("p", {}, "2. Add it to the configuration, and reload the gateway."),
-      h("pre", { tabindex: "0" }, '[admin]\ntoken_file = "admin_token"'),
+      h("p", {}, "2. Add this line below [admin] in the configuration, and reload the gateway. Only a file without that table needs the line [admin] too."),
+      h("pre", { tabindex: "0" }, 'token_file = "admin_token"'),
       h("p", {}, "3. Enter the token when this page asks for it."),
     ];
     const withToken = h("p", {}, "Sign in with a token or certificate of the role “operate” or “admin”.");
     return dialog(
-      "Enable actions",
+      isAnonymous() ? "Create an admin token" : "Enable actions",
       [
-        h("p", {}, "Pausing routes, replaying dead letters and seeing payloads need a token."),
-        store.status.anonymous ? withoutToken : withToken,
+        h("p", {}, `${isAnonymous() ? "Definitions, errors, clients, dead letters" : "Payloads"} and all actions need a token.`),
+        isAnonymous() ? withoutToken : withToken,
       ],
       [["", "Close", "main"]],
     ).then(() => null);
@@ -402,7 +482,12 @@ const ACTIONS = {
     ).then(() => null);
   },
   theme: () => setTheme(isDark() ? "light" : "dark"),
-  forget: forgetToken,
+  "sign-in": () => signIn(store.signInReason),
+  forget() {
+    forgetToken();
+    // This also ends a tap, and removes everything that the token has shown.
+    location.reload();
+  },
   select: (name, value) => void Object.assign(selection, { [name]: value, pages: {} }),
   page: (label, page) => void (selection.pages[label] = Number(page)),
   async part(name, step) {
@@ -424,7 +509,14 @@ function setTheme(theme) {
   localStorage.setItem("weida-gateway-theme", theme);
 }
 
+/** The actions that are in progress, with their targets. */
+const pending = new Set();
+
 async function run(action, { name, value }) {
+  const key = JSON.stringify([action, name, value]);
+  // A tap is in progress until it is stopped, and its next start may come first.
+  if (pending.has(key) && action !== "tap") return;
+  pending.add(key);
   try {
     const message = await ACTIONS[action](name, value);
     if (typeof message === "string") {
@@ -434,12 +526,22 @@ async function run(action, { name, value }) {
   } catch (error) {
     toast(error.message, true);
   }
+  pending.delete(key);
   draw();
 }
 
 document.addEventListener("click", (event) => {
   const data = event.target.closest("[data-action]")?.dataset;
-  if (data) run(data.action, data);
+  // After the first click of a double click, another action is often in the same place.
+  const isRepeated = event.detail > 1 && event.target.closest("button");
+  if (isRepeated && !VIEW_ACTIONS.includes(data?.action)) event.preventDefault();
+  else if (data) run(data.action, data);
+});
+
+// The link's own target would replace the view in the address.
+document.querySelector(".skip").addEventListener("click", (event) => {
+  event.preventDefault();
+  $("main").focus();
 });
 
 document.addEventListener("submit", (event) => {
@@ -457,6 +559,8 @@ document.addEventListener("input", (event) => {
 });
 
 document.addEventListener("keydown", (event) => {
+  // A key that is held down would press the button again and again.
+  if (event.repeat && event.key === "Enter") event.preventDefault();
   if (
     event.ctrlKey ||
     event.metaKey ||
@@ -476,6 +580,7 @@ document.addEventListener("keydown", (event) => {
 
 const theme = localStorage.getItem("weida-gateway-theme");
 if (theme) setTheme(theme);
+takeTokenFromLink();
 resetSelection();
 addEventListener("hashchange", navigate);
 new ResizeObserver(draw).observe($("main"));

@@ -12,7 +12,7 @@ const COMBINE = {
 
 /** Combines groups of `size` points. Groups are aligned to fixed times to avoid flicker. */
 function downsample(values, size, sampleCount, combine = "mean") {
-  if (size <= 1) return values;
+  if (size <= 1 || values.length === 0) return values;
   const first = (size - ((sampleCount - values.length) % size)) % size;
   const groups = first > 0 ? [values.slice(0, first)] : [];
   for (let index = first; index < values.length; index += size)
@@ -67,7 +67,8 @@ export const chartPoints = (available, isDay) =>
 
 /**
  * Draws stacked areas. Each of the `sides` is `{title, series}`, and a second one is drawn below the
- * axis. A peak above the scale is cut off, and labeled with its value.
+ * axis. A peak above the scale is cut off, and labeled with its value. Only the last `known` of the
+ * `points` have been measured.
  */
 export function areaChart({
   sides,
@@ -77,6 +78,7 @@ export function areaChart({
   unit,
   step,
   points,
+  known,
   label,
   format = compact,
   combine = "mean",
@@ -149,6 +151,15 @@ export function areaChart({
       combine === "sum" ? `per ${duration(size * step)}` : (title ?? ""),
     ),
   );
+  // The history is kept in memory, so an empty stretch before the start does not mean zero.
+  const unknownWidth = (width - left - right) * Math.max(0, 1 - known / points);
+  const unknown = s(
+    "g",
+    { class: "unknown" },
+    s("rect", { x: left, y: 0, width: unknownWidth, height: height - bottom }),
+    unknownWidth > 4.5 * unit &&
+      s("text", { x: left + unknownWidth / 2, y: (height - bottom) * 0.35, "text-anchor": "middle" }, "no data"),
+  );
   const span = points * step;
   const times = (
     width < 20 * unit ? [0, 1] : span % 180 === 0 ? [0, 1 / 3, 2 / 3, 1] : [0, 0.5, 1]
@@ -172,6 +183,7 @@ export function areaChart({
     "svg",
     { class: "chart", width, height, role: "img", "aria-label": label },
     ticks,
+    unknown,
     areas,
     times,
     titles,

@@ -101,10 +101,11 @@ const compactFormat = new Intl.NumberFormat("en", {
 export const count = (value) => integerFormat.format(value ?? 0);
 export const plural = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
 export const compact = (value) =>
-  Math.abs(value) < 10_000 ? integerFormat.format(value ?? 0) : compactFormat.format(value);
+  Math.abs(value ?? 0) < 10_000 ? integerFormat.format(value ?? 0) : compactFormat.format(value);
 
-/** Formats a rate, with one decimal below 10 so that a low rate does not show as 0. */
+/** Formats a rate, with one decimal below 10 so that a low rate does not show as 0. `null` is unknown. */
 export function rate(value) {
+  if (value === null) return "–";
   if (!value) return "0";
   if (value < 0.05) return "<0.1";
   return value < 10 ? value.toFixed(1).replace(/\.0$/, "") : compact(value);

@@ -83,7 +83,7 @@ function describeNode({ id, kind, label, protocol, state }) {
       id: `weida:${peer ?? ""}`,
       name: peer ?? "weida",
       protocol: "weida",
-      text: peer ? "weida peer" : "local endpoints",
+      text: peer ? "weida peer" : store.status.anonymous ? "paths or peers" : "local endpoints",
       isPeer: Boolean(peer),
     };
   }
@@ -169,7 +169,7 @@ function groupLine({ key, routes: members }) {
     stateIcon(state),
     h("strong", {}, plural(members.length, "route")),
     problems > 0 && h("span", { class: "problem-count" }, plural(problems, "problem")),
-    h("small", {}, `${rate(total("delivered_per_second"))} msg/s`),
+    h("small", {}, `${rate(store.online ? total("delivered_per_second") : null)} msg/s`),
   ];
   return {
     key,

@@ -95,7 +95,8 @@ function losses(tracks, frame) {
   const series = [...byCause].map(([name, values]) => ({ name, values }));
   const total = (entries) => sum(entries.map(({ messages }) => messages));
   const expected = total(all.filter((entry) => entry.expected));
-  const caption = plural(total(all), "message") + (expected > 0 ? `, ${compact(expected)} expected` : "");
+  const period = frame.known < frame.points ? " since the start" : "";
+  const caption = plural(total(all), "message") + period + (expected > 0 ? `, ${compact(expected)} expected` : "");
   const label = `Lost: ${caption}`;
   return figure(
     "Lost",
@@ -121,6 +122,8 @@ export function chartsPanel(width, unit, route) {
     step: isDay ? 60 : 1,
     sampleCount: isDay ? 0 : store.sampleCount,
     points: chartPoints(longest, isDay),
+    // The losses of the current minute are at the newest point, even before that has its rates.
+    known: Math.max(1, longest),
   };
   const flow = throughput(histories, route, frame);
   const waiting = backlog(tracks, frame);
@@ -146,7 +149,7 @@ export function chartsPanel(width, unit, route) {
 const dateFormat = new Intl.DateTimeFormat("en-GB", { weekday: "short", day: "numeric", month: "short" });
 
 /** Draws a time in the browser's time zone, without its date if that is the date of `previous`. */
-function moment(at, previous) {
+export function moment(at, previous) {
   const date = new Date(at);
   const isSameDay = previous && new Date(previous).toDateString() === date.toDateString();
   const day = isSameDay ? "" : `${dateFormat.format(date)} `;
@@ -163,6 +166,7 @@ function alarmEvent(entry) {
   ];
   return {
     key: `${alarm.code} ${alarm.subject} ${since}`,
+    latest: until === null ? Infinity : Date.parse(until),
     at: since,
     when: [moment(since), " – ", until ? moment(until, since) : "now"],
     icon: ALARM_LOOKS[alarm.severity][0],
@@ -180,6 +184,7 @@ function startEvent(start, index, all) {
   const hasLost = start.lost_at_stop > 0;
   return {
     key: `start ${at} ${all.length - index}`,
+    latest: Date.parse(at),
     at,
     when: moment(at),
     icon: isUnclean || hasLost ? "warning" : "flowing",
@@ -198,11 +203,12 @@ const concerns = ({ code, subject }, route) =>
 
 /** Lists the alarms of one route, or without a `route` all alarms and starts. */
 export function historyPanel(route) {
+  if (store.status.anonymous) return null;
   const { recent_alarms: alarms, recent_starts: starts } = store.status;
   // The overview leaves out the routes that only waited for a broker, whose entry includes them.
   const shown = alarms.filter((entry) => (route ? concerns(entry.alarm, route) : !entry.caused_by));
   const events = [...shown.map(alarmEvent), ...(route ? [] : starts.map(startEvent))];
-  events.sort((a, b) => b.at.localeCompare(a.at));
+  events.sort((a, b) => b.latest - a.latest || b.at.localeCompare(a.at));
   if (events.length === 0) return panel("History", null, empty("No alarms so far."));
   const [page, pager] = paged("history", events, EVENTS_PER_PAGE);
   const number = (value, kind) =>

@@ -46,20 +46,21 @@ function cards() {
   const inQueues = store.histories.get(null)?.backlog.at(-1) ?? 0;
   const oldest = Math.max(0, ...all.map((route) => route.oldest_age_seconds));
   const deadLetters = sum(all.map((route) => route.dead_letters));
-  const now = (name) => bytes(total(name).at(-1) ?? 0);
+  const current = (series) => rate(store.online ? series.at(-1) : null);
+  const now = (name) => (store.online ? bytes(total(name).at(-1)) : "–");
   return h(
     "dl",
     { class: "cards" },
     card(
       "Received",
-      rate(received.at(-1)),
+      current(received),
       "msg/s",
       `${now("received_bytes")}/s`,
       sparkline(received, store.sampleCount),
     ),
     card(
       "Delivered",
-      rate(delivered.at(-1)),
+      current(delivered),
       "msg/s",
       `${now("delivered_bytes")}/s`,
       sparkline(delivered, store.sampleCount),

@@ -2,9 +2,9 @@
 
 import { h, bytes, compact, count, fullness, humanize, rate, time } from "./dom.js";
 import { routeDiagram, routeEnd, selectRoutes } from "./flow.js";
-import { chartsPanel, historyPanel } from "./history.js";
+import { chartsPanel, historyPanel, moment } from "./history.js";
 import { routeProblem, routeRemedies } from "./problems.js";
-import { condition, fillLevel, isProblem, lostTotal, routes, unmatchedHint } from "./store.js";
+import { condition, fillLevel, isProblem, lostTotal, routes, store, unmatchedHint } from "./store.js";
 import { tapPanel, testPanel } from "./tap.js";
 import { button, card, code, details, empty, panel, routeLink, stateLabel, table } from "./widgets.js";
 
@@ -102,7 +102,8 @@ function summary(route) {
   const since = route.waiting_seconds >= 1 ? ` (for ${time(route.waiting_seconds)})` : "";
   const lastError = error
     ? [
-        h("time", { datetime: error.at }, new Date(error.at).toLocaleTimeString("en-GB")),
+        error.message === route.reason && "since ",
+        moment(error.at, Date.now()),
         " ",
         error.message,
       ]
@@ -121,12 +122,13 @@ function summary(route) {
     route.unmatched && h("p", { class: "reason" }, "This route ", unmatchedHint(route)),
     route.state !== "disabled" && backlogCards(route),
     routeDiagram([route]),
-    h(
-      "dl",
-      { class: error ? "last-error error" : "last-error" },
-      h("dt", {}, "Last error"),
-      h("dd", {}, lastError),
-    ),
+    !store.status.anonymous &&
+      h(
+        "dl",
+        { class: error ? "last-error error" : "last-error" },
+        h("dt", {}, "Last error"),
+        h("dd", {}, lastError),
+      ),
     routeRemedies(route),
   );
 }
@@ -158,7 +160,7 @@ function totals(route) {
       ].flatMap(([title, level]) => (level ? [[title, fullness(level)]] : [])),
       ["Reconnects", count(route.redials)],
       ["Delivery guarantee", route.delivery],
-      ["Acknowledge on", humanize(route.ack_on)],
+      ["Acknowledge on", route.ack_on && humanize(route.ack_on)],
     ]),
     route.loss.length > 0 &&
       h(
@@ -194,6 +196,7 @@ export function routeDetail(name, width, unit) {
         h("a", { href: "#routes" }, "All routes"),
       ),
     );
+  if (store.status.anonymous) return [summary(route), chartsPanel(width, unit, route), totals(route)];
   if (route.state === "disabled") return [summary(route), definition(route.definition)];
   return [
     summary(route),

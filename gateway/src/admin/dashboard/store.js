@@ -1,13 +1,14 @@
 // The dashboard's copy of the gateway's state and of its last 15 minutes of traffic. Rates arrive
 // as events. Everything else is polled every two seconds while the page is visible.
 
-import { request, streamEvents } from "./api.js";
+import { ApiError, request, silence, streamEvents } from "./api.js";
+import { humanize } from "./dom.js";
 
 const SERIES = ["received", "delivered", "dropped", "received_bytes", "delivered_bytes", "backlog"];
 const MAX_POINTS = 900;
 const POLL_INTERVAL_MS = 2000;
-/** How long a poll without a response holds back the next one. */
-const POLL_TIMEOUT_MS = 30_000;
+/** A gateway that has sent nothing for this long counts as unreachable. It sends rates every second. */
+const MAX_SILENCE_MS = 6000;
 /** A longer list is loaded in parts of this size. */
 const PART_SIZE = 500;
 
@@ -23,6 +24,12 @@ export const store = {
   /** The lists of the current view: `{items, next, cursors}`, where `cursors` led to this part. */
   lists: {},
   online: true,
+  /** When the status was received. */
+  updatedAt: null,
+  /** The gateway's explanation, if it has rejected the last poll. */
+  refusal: null,
+  /** Why the user has to sign in, or null. */
+  signInReason: null,
 };
 
 let notify = () => {};
@@ -85,12 +92,30 @@ const loadTopology = async () =>
 /** The numbers of the last refreshes that have started and finished. They can overlap. */
 const refreshes = { started: 0, finished: 0 };
 
+/** Adds empty values for what the gateway does not tell a caller without a token. */
+function fillSummary(status) {
+  const fill = (item, defaults) => Object.assign(item, { ...defaults, ...item });
+  fill(status, { name: "Gateway", memory_bytes: null, memory_high_bytes: null });
+  fill(status, { paths: [], recent_alarms: [], recent_starts: [], denied_peers: [] });
+  for (const alarm of status.alarms) fill(alarm, { message: humanize(alarm.code) });
+  for (const route of status.routes)
+    fill(route, { definition: { name: route.name }, loss: [], copies_dropped: [] });
+}
+
+/** Marks the state as outdated. Nothing is known to move then. */
+function setOffline() {
+  store.online = false;
+  for (const route of routes()) Object.assign(route, { received_per_second: null, delivered_per_second: null });
+  notify();
+}
+
 export async function refresh() {
   const number = ++refreshes.started;
   const status = await request("/api/v1/status");
   const topology = await loadTopology();
   if (number < refreshes.finished) return;
   refreshes.finished = number;
+  if (status.anonymous) fillSummary(status);
   const edges = new Map(topology.edges.map((edge) => [edge.route, edge]));
   const pathsOf = (role) =>
     new Map(status.paths.flatMap((path) => path[role].map((name) => [name, path])));
@@ -102,6 +127,7 @@ export async function refresh() {
   nodesById = new Map(topology.nodes.map((node) => [node.id, node]));
   store.status = status;
   store.topology = topology;
+  Object.assign(store, { online: true, updatedAt: new Date(), refusal: null });
   notify();
 }
 
@@ -152,21 +178,28 @@ export function loadPart(name, isNext) {
 
 export async function start(onChange) {
   notify = onChange;
-  let busyUntil = 0;
+  let pollStart = null;
   const poll = async () => {
+    if (document.hidden || store.signInReason) return;
     // Polls that pile up at a slow gateway would delay every other request.
-    if (document.hidden || performance.now() < busyUntil) return;
-    busyUntil = performance.now() + POLL_TIMEOUT_MS;
+    if (pollStart !== null) {
+      // A frozen gateway accepts connections, and so causes no error.
+      if (Math.min(silence(), performance.now() - pollStart + POLL_INTERVAL_MS) > MAX_SILENCE_MS) setOffline();
+      return;
+    }
+    pollStart = performance.now();
     try {
       await refresh();
-      store.online = true;
-    } catch {
-      store.online = false;
-      notify();
+    } catch (error) {
+      store.refusal = error instanceof ApiError ? error.message : null;
+      setOffline();
     }
-    busyUntil = 0;
+    pollStart = null;
   };
+  setInterval(poll, POLL_INTERVAL_MS);
+  document.addEventListener("visibilitychange", poll);
   await poll();
+  if (store.signInReason) return;
   streamEvents(
     (kind, data) => {
       if (kind !== "rates") refreshThrottled();
@@ -176,14 +209,9 @@ export async function start(onChange) {
     (online) => {
       // Samples may have been missed while disconnected, so reload the history.
       if (online) loadHistory().then(notify, () => {});
-      else {
-        store.online = false;
-        notify();
-      }
+      else setOffline();
     },
   );
-  setInterval(poll, POLL_INTERVAL_MS);
-  document.addEventListener("visibilitychange", poll);
 }
 
 // --- Queries shared by several views ---

@@ -119,7 +119,8 @@ function sampleView(title, sample) {
     sample.destination,
     sample.content_type,
     bytes(sample.payload_bytes),
-    sample.truncated && "truncated",
+    sample.truncated && "only the start is shown",
+    sample.payload_hex && "not UTF-8, so shown in hex",
   ];
   return h(
     "div",
@@ -141,6 +142,7 @@ function recordView(key, record, isOpen = false) {
   const facts = [
     ["Principal", record.principal],
     ["Client ID", clientId(record.client_id)],
+    ["Broker", record.broker],
     ["Level reached", record.level],
     ["Cause", record.cause && humanize(record.cause)],
     ["Time to outcome", record.seconds !== null && time(record.seconds)],

@@ -86,7 +86,7 @@ export function connections() {
     ),
     recentRefusals(),
     // All anonymous peers share one row.
-    panel(
+    !store.status.anonymous && panel(
       "weida peers",
       null,
       table(
@@ -165,6 +165,7 @@ const disconnectButton = (session) =>
   session.for_seconds !== null &&
   button("end", session.number, "Disconnect", {
     "aria-label": `Disconnect ${session.unproved_id}`,
+    "data-value": session.unproved_id || session.principal,
   });
 
 export function sessions() {

@@ -27,7 +27,7 @@ export const unlessReadOnly = () =>
   store.status.read_only ? { disabled: true, title: "The dashboard is read-only" } : {};
 
 /** The actions that change only the page. All others need the role `operate`. */
-const VIEW_ACTIONS = ["select", "page", "part", "choose", "enable-actions"];
+export const VIEW_ACTIONS = ["select", "page", "part", "choose", "enable-actions", "sign-in"];
 
 export function button(action, name, text, extra = {}) {
   const access = VIEW_ACTIONS.includes(action) ? {} : unlessReadOnly();

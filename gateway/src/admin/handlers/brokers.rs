@@ -54,7 +54,7 @@ impl BrokerInfo {
             reason: broker
                 .reason
                 .as_deref()
-                .map(|reason| crate::hints::complete(reason).into_owned()),
+                .map(|reason| crate::hints::explain(reason).into_owned()),
             remedy: broker
                 .reason
                 .as_ref()

@@ -139,6 +139,8 @@ pub(crate) struct Selection {
     route: Option<String>,
     /// Restricts the action to the group with this ID.
     group: Option<String>,
+    /// Restricts the action to the dead letter with this ID and older ones.
+    up_to: Option<String>,
 }
 
 /// Dead letter group query parameters.
@@ -393,7 +395,7 @@ async fn apply_to_all(
         return Err(Problem::malformed("missing route: add `?route=NAME`"));
     };
     let route = find(state, name)?;
-    let (numbers, rest) = match (route.dead_letters(), &query.group) {
+    let (mut numbers, mut rest) = match (route.dead_letters(), &query.group) {
         (None, _) => (Vec::new(), None),
         (Some(queue), None) => queue.select(None),
         (Some(queue), Some(group)) => {
@@ -403,6 +405,14 @@ async fn apply_to_all(
             queue.select(Some(id))
         }
     };
+    if let Some(id) = &query.up_to {
+        let (owner, newest) = parse_id(id)?;
+        if owner != name {
+            return Err(Problem::unknown("dead letter of this route", id));
+        }
+        numbers.retain(|number| *number <= newest);
+        rest = rest.map(|rest| rest.up_to(newest));
+    }
     apply(state, caller, &route, action, numbers, rest)
         .await
         .map(Json)

@@ -5,17 +5,18 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use futures_util::stream::{Stream, unfold};
+use axum::{Extension, Json};
+use futures_util::stream::{Stream, StreamExt as _, unfold};
 use serde::Serialize;
 use tokio::sync::watch;
 use utoipa::ToSchema;
 
 use crate::admin::STREAM_LIFETIME;
+use crate::admin::access::Caller;
 use crate::admin::listener::ClientInfo;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
@@ -49,7 +50,8 @@ pub(in crate::admin) async fn refusals(
 }
 
 /// Streams server-sent events: `state`, `rates` (once a second), `refusal`, `alarm` and `reload`.
-/// Reconnect with `Last-Event-ID` to receive missed events; the last 4096 are kept.
+/// Reconnect with `Last-Event-ID` to receive missed events; the last 4096 are kept. A caller without
+/// a token gets only `rates`.
 #[utoipa::path(get, path = "/api/v1/events", tag = "watching",
     params(
         ("Last-Event-ID" = Option<String>, Header, description = "ID of the last event received")),
@@ -59,6 +61,7 @@ pub(in crate::admin) async fn refusals(
 pub(in crate::admin) async fn events(
     State(state): State<Arc<GatewayState>>,
     ConnectInfo(client): ConnectInfo<ClientInfo>,
+    Extension(caller): Extension<Caller>,
     headers: HeaderMap,
 ) -> Response {
     let newest_id = state.events().subscribe();
@@ -72,16 +75,26 @@ pub(in crate::admin) async fn events(
         .and_then(|value| value.to_str().ok()?.parse().ok());
     // A higher ID is from before a restart, or from another gateway of a cluster.
     let last_id = last.unwrap_or(u64::MAX).min(state.events().newest());
-    Sse::new(stream(state, newest_id, last_id))
+    let is_visible =
+        move |event: &Event| std::future::ready(event.kind == "rates" || !caller.is_anonymous());
+    let events = stream(state, newest_id, last_id).filter(is_visible);
+    Sse::new(events.map(|event| Ok::<_, Infallible>(to_sse(event))))
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
         .into_response()
+}
+
+fn to_sse(event: Event) -> SseEvent {
+    SseEvent::default()
+        .id(event.id.to_string())
+        .event(event.kind)
+        .data(event.data)
 }
 
 fn stream(
     state: Arc<GatewayState>,
     newest_id: watch::Receiver<u64>,
     last_id: u64,
-) -> impl Stream<Item = Result<SseEvent, Infallible>> {
+) -> impl Stream<Item = Event> {
     let initial = (state, newest_id, last_id, VecDeque::<Event>::new());
     unfold(
         initial,
@@ -95,11 +108,7 @@ fn stream(
             }
             let event = ready.pop_front()?;
             last_seen = event.id;
-            let sse = SseEvent::default()
-                .id(event.id.to_string())
-                .event(event.kind)
-                .data(event.data);
-            Some((Ok(sse), (state, newest_id, last_seen, ready)))
+            Some((event, (state, newest_id, last_seen, ready)))
         },
     )
 }

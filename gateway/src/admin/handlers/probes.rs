@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::admin::access::Caller;
 use crate::monitor::GatewayState;
 
 /// Liveness probe. Returns 200 while the main loop is responsive, regardless of brokers and peers.
@@ -94,14 +96,23 @@ pub(in crate::admin) async fn availablez(State(state): State<Arc<GatewayState>>)
     }
 }
 
-/// Returns all metrics in the OpenMetrics text format.
+/// Returns the metrics in the OpenMetrics text format. Those that name sites, clients or files need
+/// the role `view`.
 #[utoipa::path(get, path = "/metrics", tag = "probes",
     responses(
         (status = 200, description = "all metrics", body = String,
             content_type = "application/openmetrics-text")))]
-pub(in crate::admin) async fn metrics(State(state): State<Arc<GatewayState>>) -> Response {
+pub(in crate::admin) async fn metrics(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+) -> Response {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    match state.render_metrics() {
+    let rendered = if caller.is_anonymous() {
+        state.render_public_metrics()
+    } else {
+        state.render_metrics()
+    };
+    match rendered {
         Ok(text) => ([(header::CONTENT_TYPE, TYPE)], text).into_response(),
         Err(std::fmt::Error) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }

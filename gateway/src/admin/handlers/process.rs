@@ -69,7 +69,7 @@ pub(crate) struct Status {
     lost: u64,
     /// Whether the caller's role allows it only to read.
     read_only: bool,
-    /// Whether the caller has presented no credentials.
+    /// Whether the caller has presented no credentials, and so gets only states and counters.
     anonymous: bool,
     /// Memory in use, if the operating system reports it.
     memory_bytes: Option<u64>,
@@ -147,11 +147,15 @@ pub(in crate::admin) async fn status(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
 ) -> Json<Status> {
-    Json(Status {
+    let mut status = Status {
         read_only: caller.role < Role::Operate,
         anonymous: caller.is_anonymous(),
         ..Status::new(&state)
-    })
+    };
+    if status.anonymous {
+        state.hide_private_subjects(&mut status.alarms);
+    }
+    Json(status)
 }
 
 /// The active configuration.

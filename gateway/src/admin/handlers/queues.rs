@@ -7,7 +7,7 @@ use axum::{Extension, Json};
 use serde::Deserialize;
 use serde_json::json;
 use tracing::info;
-use weida_engine::adapter::QueueInfo;
+use weida_engine::adapter::{QueueInfo, QueueKind};
 
 use super::dead_letter::Done;
 use crate::admin::access::Caller;
@@ -28,10 +28,15 @@ pub(crate) struct PathQuery {
     params(Paging), responses((status = 200, body = Page<QueueInfo>)))]
 pub(in crate::admin) async fn list(
     State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
     ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<QueueInfo>> {
     let queues = state.queues().all();
-    let items = queues.iter().flat_map(|queue| queue.describe()).collect();
+    let mut items = Vec::from_iter(queues.iter().flat_map(|queue| queue.describe()));
+    if caller.is_anonymous() {
+        // The path of a subscription names its client.
+        items.retain(|info| info.kind != QueueKind::Subscription);
+    }
     Json(paging.page(items, |info| info.path.clone()))
 }
 

@@ -71,6 +71,8 @@ pub(crate) struct RouteView {
     dead_lettered: u64,
     /// Dead letters currently stored.
     dead_letters: usize,
+    /// Replayed dead letters that have failed again.
+    failed_replays: u64,
     /// Payload bytes held only in the spool on disk.
     spooled_bytes: u64,
     /// Messages sent to the destination and not yet acknowledged.
@@ -176,14 +178,10 @@ impl RouteView {
         Self {
             delivery: delivery.to_string(),
             state: status.state.as_str().to_owned(),
-            last_error: state.monitor().route_error(
-                route.id(),
-                status.state,
-                status.reason.as_deref(),
-            ),
+            last_error: state.monitor().route_error(route.id(), &status, now),
             reason: status
                 .reason
-                .map(|reason| crate::hints::complete(&reason).into_owned()),
+                .map(|reason| crate::hints::explain(&reason).into_owned()),
             remedy,
             waiting_seconds: status
                 .since
@@ -202,6 +200,7 @@ impl RouteView {
                 .collect(),
             dead_lettered: counters.dead_lettered.total(),
             dead_letters: dead_letters.map_or(0, |dead_letters| dead_letters.size().0),
+            failed_replays: dead_letters.map_or(0, |queue| queue.failed_replays()),
             spooled_bytes: counters.spooled_bytes,
             in_flight: counters.in_flight,
             queued: counters.queued,

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
+use axum::{Extension, Json};
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -12,6 +12,7 @@ use weida_engine::ConnectionState;
 use weida_engine::adapter::AnyEnd;
 use weida_engine::engine::End;
 
+use crate::admin::access::Caller;
 use crate::monitor::GatewayState;
 
 /// A source or destination of routes.
@@ -68,7 +69,10 @@ pub(crate) struct Topology {
 /// Returns the graph of sources, destinations and routes.
 #[utoipa::path(get, path = "/api/v1/topology", tag = "process",
     responses((status = 200, body = Topology)))]
-pub(in crate::admin) async fn topology(State(state): State<Arc<GatewayState>>) -> Json<Topology> {
+pub(in crate::admin) async fn topology(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+) -> Json<Topology> {
     let now = Instant::now();
     let mut nodes: BTreeMap<String, Node> = BTreeMap::new();
     let mut node = |kind: &str, label: &str, protocol: &str, state: Option<&str>| {
@@ -99,6 +103,8 @@ pub(in crate::admin) async fn topology(State(state): State<Arc<GatewayState>>) -
         let mut node_at = |end: &AnyEnd, address: Option<&str>| {
             let adapter = &end.adapter;
             let (kind, label) = match adapter.end_key {
+                // An address is part of the route's definition.
+                Some(key) if caller.is_anonymous() => (key, ""),
                 Some(key) => (key, address.unwrap_or_default()),
                 None => (adapter.role.as_str(), &*end.instance),
             };

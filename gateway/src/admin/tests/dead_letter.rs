@@ -168,6 +168,23 @@ async fn dead_letters_are_grouped_by_reason_and_an_action_takes_one_group() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn discard_leaves_the_dead_letters_after_the_newest_one_shown() {
+    let state = with_dead_letters([b"a", b"b", b"c"]).await;
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state).unwrap();
+    let bearer = "authorization: Bearer secret\r\n";
+    let discard = |newest: &str| {
+        let path = format!("/api/v1/deadletters:discard?route=up&up_to={newest}");
+        parse_json(request(server.address(), "POST", &path, bearer))
+    };
+    assert_eq!(discard("down.2").0, 404);
+    assert_eq!(discard("up.1").1["messages"], 2);
+    assert_eq!(
+        get(server.address(), "/api/v1/deadletters/up.2", bearer).0,
+        200
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn export_masks_credentials_and_refuses_an_invalid_filter() {
     let state = with_dead_letters([b"a", b"b", b"c"]).await;
     state.routes()[0].engine().set_paused(true);

@@ -256,7 +256,9 @@ fn reload_responds_with_its_result() {
 #[test]
 fn event_stream_resumes_after_last_event_id() {
     let state = state();
-    let server = AdminServer::start(&admin_config(None, false), Arc::clone(&state)).unwrap();
+    let server =
+        AdminServer::start(&admin_config(Some("secret"), false), Arc::clone(&state)).unwrap();
+    let bearer = "authorization: Bearer secret\r\n";
     let record_rejection = |id: &str| {
         state.record_rejection(&Rejection {
             client_id: Some(id.to_owned()),
@@ -269,7 +271,7 @@ fn event_stream_resumes_after_last_event_id() {
             "" => String::new(),
             last => format!("last-event-id: {last}\r\n"),
         };
-        let request = format!("GET /api/v1/events HTTP/1.1\r\nhost: x\r\n{header}\r\n");
+        let request = format!("GET /api/v1/events HTTP/1.1\r\nhost: x\r\n{bearer}{header}\r\n");
         stream.write_all(request.as_bytes()).unwrap();
         let mut received = String::new();
         let mut buffer = [0; 512];
@@ -290,7 +292,7 @@ fn event_stream_resumes_after_last_event_id() {
         received.contains("two") && !received.contains("\"one\""),
         "{received}"
     );
-    let (code, body) = get(server.address(), "/api/v1/refusals?limit=2", "");
+    let (code, body) = get(server.address(), "/api/v1/refusals?limit=2", bearer);
     let page: Value = serde_json::from_str(&body).unwrap();
     assert_eq!(
         (code, &page["items"][0]["unproved_id"]),
@@ -300,7 +302,7 @@ fn event_stream_resumes_after_last_event_id() {
         "/api/v1/refusals?cursor={}",
         page["cursor"].as_str().unwrap()
     );
-    let page: Value = serde_json::from_str(&get(server.address(), &next, "").1).unwrap();
+    let page: Value = serde_json::from_str(&get(server.address(), &next, bearer).1).unwrap();
     assert_eq!(page["items"].as_array().unwrap().len(), 1);
     assert_eq!(page["cursor"], Value::Null);
 }

@@ -18,7 +18,7 @@ const PORT_ATTEMPTS: usize = 16;
 pub(super) fn listener(bind: SocketAddr) -> PeerListener {
     PeerListener {
         bind,
-        requires_key: false,
+        principal: None,
         comment: format!("Any client that can reach {bind} can use these paths."),
     }
 }

@@ -76,7 +76,7 @@ fn report(spec: &AnySpec, mut results: Vec<ProbeResult>) -> Exit {
             Err(error) => {
                 terminal::fail_with(format!("{subject}: {}", error.message));
                 if let Some(help) = &error.help {
-                    terminal::note(format!("  help: {help}"));
+                    terminal::note(format!("  help: {}", crate::hints::complete(help)));
                 }
                 Exit::BrokerFailed
             }

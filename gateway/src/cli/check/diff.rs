@@ -1,10 +1,13 @@
 //! `check --diff`: what a reload would change in a running gateway.
 
+use std::os::unix::net::UnixStream;
+
 use serde_json::Value;
 
 use crate::cli::admin_client::{AdminArgs, AdminClient, client_token};
 use crate::cli::file_changes::running_settings;
 use crate::cli::http::Method;
+use crate::cli::ports::reachable;
 use crate::cli::{Exit, GlobalArgs, terminal};
 use crate::config::{Config, needs_restart};
 
@@ -15,6 +18,15 @@ pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> Ex
     };
     let configured = || client_token(config.admin.token.as_ref()?);
     client.token = client.token.take().or_else(configured);
+    // Without a token, only the socket shows the configuration.
+    let own_url = format!("http://{}", reachable(config.admin.bind));
+    if client.token.is_none()
+        && admin.url.as_deref().map(|url| url.trim_end_matches('/')) == Some(&own_url)
+        && let Some(socket) = &config.admin.socket
+        && UnixStream::connect(&socket.path).is_ok()
+    {
+        client = AdminClient::at_socket(socket.path.clone());
+    }
     let response = match client.json(Method::Get, "/api/v1/config") {
         Ok(response) => response,
         Err(code) => return code,

@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::cli::admin_client::{AdminClient, sanitize};
 use crate::cli::terminal;
 use crate::config::Config;
+use crate::hints;
 use crate::route::OwnedState;
 
 /// Like [`print()`], for the gateway at the admin socket of `config`, if one runs there.
@@ -42,11 +43,12 @@ pub(super) fn print(client: &AdminClient, config: &Config) {
             state.how_to_keep()
         );
         if state.messages > 0 {
-            line += &format!(
-                ", or move its messages afterwards with `weida-gateway spool move {} --to ROUTE`",
-                state.route
-            );
+            let command = hints::command(&format!(
+                "spool move {} --to ROUTE",
+                hints::word(&state.route)
+            ));
+            line += &format!(", or move its messages afterwards with `{command}`");
         }
-        terminal::advice(&sanitize(&Value::String(line)));
+        terminal::out(sanitize(&Value::String(line)));
     }
 }

@@ -3,7 +3,7 @@
 
 mod file;
 
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs as _, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use futures_util::FutureExt as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use weida_engine::config::Bind;
+use weida_engine::config::{Bind, Secret};
 
 use super::{Demo, Endpoints, Sample};
-use crate::admin::DemoAccess;
 use crate::cli::ports::{self, reachable};
 use crate::cli::run::{block_on, finish, runtime};
 use crate::cli::{Exit, GlobalArgs, config_input, is_running, quickstart_dir, serving, terminal};
 use crate::config::{Config, DEFAULT_FILE, load};
+use crate::hints;
 use crate::process::{ExitStatus, Started};
 
 #[derive(Debug, Args)]
@@ -36,8 +36,8 @@ pub(in crate::cli) struct Arguments {
     /// Listen address for weida peers. Default: 127.0.0.1:7443, or the next free port.
     #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     weida: Option<SocketAddr>,
-    /// Listen address for the dashboard, admin API and metrics. Other than on loopback, it needs the
-    /// token in the directory. Default: 127.0.0.1:7480, or the next free port.
+    /// Listen address for the dashboard, admin API and metrics. Their token is in the directory.
+    /// Default: 127.0.0.1:7480, or the next free port.
     #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     admin: Option<SocketAddr>,
     /// Print the addresses as one line of JSON instead of text.
@@ -110,9 +110,18 @@ impl Arguments {
     }
 }
 
+/// Returns the interface to listen on by default.
+fn default_ip() -> IpAddr {
+    if serving::is_in_image() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::LOCALHOST.into()
+    }
+}
+
 /// Returns `port` on the default interface, or the next free port if it is in use.
 fn free_port(port: u16, purpose: &str, is_free: impl Fn(SocketAddr) -> bool) -> SocketAddr {
-    let at = |port| SocketAddr::new(serving::default_ip(), port);
+    let at = |port| SocketAddr::new(default_ip(), port);
     let mut candidates = (port..port.saturating_add(20)).map(at);
     let found = candidates
         .find(|address| is_free(*address))
@@ -131,10 +140,10 @@ fn free_port(port: u16, purpose: &str, is_free: impl Fn(SocketAddr) -> bool) -> 
 
 pub(in crate::cli) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     if global.explicit_config_file().is_some() {
-        return Err(terminal::usage(
-            "quickstart generates its own configuration in --data-dir; to run your file, use \
-             `weida-gateway run`",
-        ));
+        return Err(terminal::usage(format!(
+            "quickstart generates its own configuration in --data-dir; to run your file, use `{}`",
+            hints::command("run")
+        )));
     }
     let signals = catch_signals().map_err(|error| {
         terminal::fail_with(format!("failed to install signal handlers: {error}"))
@@ -184,11 +193,8 @@ fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), Exit> {
     }
     let is_edited = file::is_edited(&path).map_err(io)?;
     if !is_edited {
-        let options = arguments.file_options();
-        if options.needs_token() {
-            serving::ensure_token(folder).map_err(io)?;
-        }
-        file::write(folder, &path, &options).map_err(io)?;
+        serving::ensure_token(folder).map_err(io)?;
+        file::write(folder, &path, &arguments.file_options()).map_err(io)?;
     }
     let (config, report) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
     terminal::report(&report);
@@ -311,15 +317,6 @@ async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Argument
             addresses.config.display()
         ));
     };
-    // An edited configuration may route real messages, which other local users must not control.
-    if started
-        .state
-        .config()
-        .is_some_and(|config| file::is_generated(&config.loaded))
-    {
-        let is_open = serving::is_in_image() && arguments.nats.is_none();
-        started.access.set_demo(Some(DemoAccess { is_open }));
-    }
     let output = async {
         let code = print_instructions(addresses, Some(&demo.samples().await), arguments);
         if code != Exit::Success {
@@ -356,10 +353,10 @@ fn print_instructions(
 struct Addresses {
     fingerprint: String,
     endpoints: Endpoints,
+    /// The address that the admin API is bound to.
     admin: SocketAddr,
     config: PathBuf,
-    /// The generated token's file, if the admin API is reachable from other machines.
-    token: Option<PathBuf>,
+    token: Option<Secret>,
 }
 
 impl Addresses {
@@ -373,9 +370,9 @@ impl Addresses {
         };
         let bound = |protocol: &str| found(protocol).unwrap_or(loopback(0));
         let config = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        let token = Some(config.with_file_name(serving::TOKEN_FILE));
+        let active = started.state.config();
         Self {
-            token: token.filter(|file| !started.admin.ip().is_loopback() && file.exists()),
+            token: active.and_then(|config| config.admin.token.clone()),
             fingerprint: started.state.fingerprint_text(),
             endpoints: Endpoints {
                 mqtt: bound("mqtt"),
@@ -389,7 +386,7 @@ impl Addresses {
                 zmq: found("zmq"),
                 nats,
             },
-            admin: reachable(started.admin),
+            admin: started.admin,
             config,
         }
     }
@@ -403,6 +400,7 @@ impl Addresses {
             zmq,
             ..
         } = &self.endpoints;
+        let token_file = self.token.as_ref().and_then(Secret::path);
         serde_json::json!({
             "schema": 1,
             "fingerprint": self.fingerprint,
@@ -412,7 +410,8 @@ impl Addresses {
             "push": format!("{weida}/to-mqtt"),
             "amqp": amqp.map(|address| address.to_string()),
             "zeromq": zmq.map(|address| address.to_string()),
-            "admin": format!("http://{}", self.admin),
+            "admin": format!("http://{}", reachable(self.admin)),
+            "token_file": token_file.and_then(|file| std::path::absolute(file).ok()),
             "config": self.config,
             "pid": std::process::id(),
         })
@@ -434,9 +433,8 @@ impl Addresses {
                 others += &format!("  {name:<10} {address}\n");
             }
         }
-        let token = self.token.iter();
-        let token =
-            String::from_iter(token.map(|file| format!("  Token in   {}\n", file.display())));
+        let is_terminal = io::stdout().is_terminal();
+        let dashboard = serving::dashboard_lines(self.admin, self.token.as_ref(), is_terminal);
         let mut demo = String::new();
         let mut filter = "plant.#";
         if let Some(samples) = samples {
@@ -454,8 +452,7 @@ impl Addresses {
         format!(
             "weida-gateway {version} is running. Press Ctrl-C to stop it.
 
-  Dashboard  http://{admin}/
-{token}  MQTT       {mqtt}
+{dashboard}  MQTT       {mqtt}
 {others}  weida      {weida}{path}
   Config     {config}
 {demo}
@@ -471,7 +468,6 @@ clients and the weida command (cargo install --path weida/runtime).
   echo open | weida send --topic cmd.7.open '{weida}/to-mqtt'
 ",
             version = env!("CARGO_PKG_VERSION"),
-            admin = self.admin,
             config = self.config.display(),
         )
     }

@@ -9,6 +9,8 @@ use super::{Route, RouteEndpoint, toml_entry, toml_values};
 
 /// The name of the protocol, of its listener, and of the key in `from` and `to`.
 pub(in crate::cli) const WEIDA: &str = "weida";
+/// The principal that matches every peer with a key.
+pub(in crate::cli) const ANY_KEY: &str = "peer:*";
 /// The form of a peer's URL, for help texts and errors.
 pub(in crate::cli) const PEER_URL_FORM: &str = "`weida://sha256:HEX@HOST[:PORT]/PATH`";
 /// The listener's address in a generated file, unless a flag sets one.
@@ -95,12 +97,12 @@ impl RouteEndpoint {
     }
 }
 
-/// A listener at which any weida peer may use the paths of the routes.
+/// A listener at which weida peers may use the paths of the routes.
 #[derive(Debug, Clone)]
 pub(in crate::cli) struct PeerListener {
     pub(in crate::cli) bind: SocketAddr,
-    /// Whether a peer must present a key.
-    pub(in crate::cli) requires_key: bool,
+    /// The keys that the ACL rule allows. With `None`, peers need no key.
+    pub(in crate::cli) principal: Option<String>,
     /// The comment above the ACL rule.
     pub(in crate::cli) comment: String,
 }
@@ -110,10 +112,11 @@ impl PeerListener {
     pub(super) fn tables(&self, routes: &[Route]) -> String {
         let Self {
             bind,
-            requires_key,
+            principal,
             comment,
         } = self;
-        let principal = if *requires_key { "peer:*" } else { "anonymous" };
+        let requires_key = principal.is_some();
+        let principal = principal.as_deref().unwrap_or("anonymous");
         let publish = acl_line("publish", routes.iter().map(|route| &route.from));
         let subscribe = acl_line("subscribe", routes.iter().map(|route| &route.to));
         format!(

@@ -11,8 +11,8 @@ use zeroize::Zeroizing;
 use super::{Arguments, GeneratedConfig, detect, join, split_selector};
 use crate::cli::check::{connect, guarantee};
 use crate::cli::draft::{
-    ALLOW_PLAINTEXT, Broker, ConfigDraft, DEFAULT_PEERS_ADDRESS, Login, Password, PeerListener,
-    RouteEndpoint, UrlArgument, WeidaAddress, is_incomplete, url_forms,
+    ALLOW_PLAINTEXT, ANY_KEY, Broker, ConfigDraft, DEFAULT_PEERS_ADDRESS, Login, Password,
+    PeerListener, RouteEndpoint, UrlArgument, WeidaAddress, is_incomplete, url_forms,
 };
 use crate::cli::{Exit, config_input, terminal};
 use crate::config::{Config, load_text};
@@ -166,7 +166,7 @@ impl<'a> Dialog<'a> {
         // A route to a path is checked with this listener. The final one is added after the dialog.
         generated.draft.peers = Some(PeerListener {
             bind: DEFAULT_PEERS_ADDRESS,
-            requires_key: true,
+            principal: Some(ANY_KEY.to_owned()),
             comment: String::new(),
         });
         loop {
@@ -268,7 +268,8 @@ fn probe(generated: &GeneratedConfig, broker: &Broker) -> bool {
 fn print_diagnostic(diagnostic: &Diagnostic) {
     terminal::note(format!(
         "{}\n  help: {}",
-        diagnostic.message, diagnostic.help
+        diagnostic.message,
+        crate::hints::complete(&diagnostic.help)
     ));
 }
 

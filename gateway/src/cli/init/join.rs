@@ -6,10 +6,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use weida_engine::adapter::AnyAdapter;
 use weida_engine::adapter::setup::{ListenerSetup, Selection, toml_string};
 
+use super::logins::CLIENT_USER;
 use super::{Arguments, GeneratedConfig, container};
 use crate::cli::draft::{
-    Broker, DEFAULT_PEERS_ADDRESS, PeerListener, Route, RouteEndpoint, UrlArgument, WEIDA,
-    WeidaAddress, toml_entry,
+    ALLOW_PLAINTEXT, ANY_KEY, Broker, DEFAULT_PEERS_ADDRESS, Password, PeerListener, Route,
+    RouteEndpoint, UrlArgument, WEIDA, WeidaAddress, toml_entry,
 };
 use crate::cli::ports::reachable;
 use crate::cli::{Exit, terminal};
@@ -249,24 +250,61 @@ pub(super) fn add_clients(
     let protocol = url.protocol;
     let bind = generated.bind_address(address);
     let all = toml_string(everything);
-    let access = full_access(has_broker_access);
-    let warning = record_anonymous_access_warning(generated, address, adapter.title, access);
-    generated.draft.listeners += &format!(
-        "[[listener]]\nname = \"{CLIENT_LISTENER}\"\nprotocol = \"{protocol}\"\nbind = \"{bind}\"\n\
-         auth = [\"anonymous\"]\n\n# {warning}\n[[acl]]\nprincipals = [\"anonymous\"]\n\
-         listener = \"{CLIENT_LISTENER}\"\npublish = [{all}]\nsubscribe = [{all}]\n"
-    );
-    generated.listeners.clients = Some(address);
-    let broker = Broker {
+    let mut broker = Broker {
         name: CLIENT_LISTENER.to_owned(),
         is_listener: true,
         ..generated.draft.new_broker(url, None)
     };
+    let (login, principal) = if generated.has_broker_login() {
+        let login = require_password(generated, &mut broker, address, bind)?;
+        (login, format!("user:{CLIENT_USER}"))
+    } else {
+        let access = full_access(has_broker_access);
+        let warning = record_anonymous_access_warning(generated, address, adapter.title, access);
+        (
+            format!("auth = [\"anonymous\"]\n\n# {warning}\n"),
+            "anonymous".to_owned(),
+        )
+    };
+    generated.draft.listeners += &format!(
+        "[[listener]]\nname = \"{CLIENT_LISTENER}\"\nprotocol = \"{protocol}\"\nbind = \"{bind}\"\n\
+         {login}[[acl]]\nprincipals = [\"{principal}\"]\n\
+         listener = \"{CLIENT_LISTENER}\"\npublish = [{all}]\nsubscribe = [{all}]\n"
+    );
+    generated.listeners.clients = Some(address);
     generated.draft.brokers.push(broker.clone());
     Ok(Some(JoinedBroker {
         broker,
         selector: everything.to_owned(),
     }))
+}
+
+/// Creates the password of the listener for clients. Returns the rest of the listener's table, and
+/// the table of its password file.
+fn require_password(
+    generated: &mut GeneratedConfig,
+    listener: &mut Broker,
+    address: SocketAddr,
+    bind: SocketAddr,
+) -> Result<String, Exit> {
+    let files = generated.create_client_password()?;
+    let mut note = format!(
+        "clients at {address} log in as `{CLIENT_USER}`, with the password in {}",
+        files.password
+    );
+    let mut lines = vec!["auth = [\"password\"]"];
+    if !bind.ip().is_loopback() {
+        lines.push(ALLOW_PLAINTEXT);
+        note += "; it crosses the network unencrypted until you add `tls` to the listener";
+    }
+    generated.logins.notes.push(note);
+    listener.user = Some(CLIENT_USER.to_owned());
+    listener.password = Some(Password::File(files.password.into()));
+    let file = toml_entry("file", files.users);
+    Ok(format!(
+        "{}\n\n[[credential]]\n{file}\n\n",
+        lines.join("\n")
+    ))
 }
 
 /// Adds the routes for weida peers, who subscribe to `/NAME` and push to `/to-NAME`.
@@ -295,9 +333,12 @@ fn add_peer_routes(generated: &mut GeneratedConfig, members: &[JoinedBroker]) {
 }
 
 /// Adds the listener for weida peers, if a route has a path.
-pub(super) fn add_peer_listener(generated: &mut GeneratedConfig, arguments: &Arguments) {
+pub(super) fn add_peer_listener(
+    generated: &mut GeneratedConfig,
+    arguments: &Arguments,
+) -> Result<(), Exit> {
     if !generated.draft.has_paths() {
-        return;
+        return Ok(());
     }
     let address = arguments.weida.unwrap_or(DEFAULT_PEERS_ADDRESS);
     let draft = &generated.draft;
@@ -306,13 +347,26 @@ pub(super) fn add_peer_listener(generated: &mut GeneratedConfig, arguments: &Arg
     } else {
         full_access(draft.brokers.iter().any(|broker| !broker.is_listener))
     };
-    let comment = record_anonymous_access_warning(generated, address, "weida, any key", access);
+    let (principal, comment) = if generated.has_broker_login() {
+        let (key, file) = generated.create_client_key()?;
+        generated.logins.notes.push(format!(
+            "weida peers at {address} need the key in {file}; to admit another, add it to their [[acl]]"
+        ));
+        (
+            format!("peer:{key}"),
+            format!("The key in {file} {access}."),
+        )
+    } else {
+        let comment = record_anonymous_access_warning(generated, address, "weida, any key", access);
+        (ANY_KEY.to_owned(), comment)
+    };
     generated.draft.peers = Some(PeerListener {
         bind: generated.bind_address(address),
-        requires_key: true,
+        principal: Some(principal),
         comment,
     });
     generated.listeners.peers = Some(address);
+    Ok(())
 }
 
 /// Describes what the clients of a listener can do if they may both subscribe and publish.

@@ -1,14 +1,15 @@
 //! Prints the final output of `init`: how to start the gateway, and how to test its routes.
 
+use std::io::IsTerminal as _;
 use std::path::Path;
 
 use weida_engine::adapter::setup::shell_word;
 
+use super::GeneratedConfig;
 use super::container::NAME;
-use super::{GeneratedConfig, TOKEN_FILE};
 use crate::cli::draft::{Broker, Route, TestCommands};
 use crate::cli::ports::{self, reachable};
-use crate::cli::{Exit, config_input, terminal};
+use crate::cli::{Exit, config_input, serving, terminal};
 use crate::config::{Config, load};
 use crate::hints;
 use crate::process::identity;
@@ -22,9 +23,13 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
             "{warnings}\nto restrict access, edit each [[acl]] in {file}"
         ));
     }
+    for note in &generated.logins.notes {
+        terminal::note(note);
+    }
     if code != Exit::Success {
         terminal::note(format!(
-            "\nFix the errors above in {file}, then retry with `weida-gateway check --connect`."
+            "\nFix the errors above in {file}, then retry with `{}`.",
+            hints::command("check --connect")
         ));
     }
     terminal::note(match &generated.container {
@@ -59,10 +64,12 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
         Some(_) => format!("docker exec {NAME} weida-gateway status"),
         None => hints::command("status"),
     };
+    let token = config.admin.token.as_ref();
+    let dashboard =
+        serving::dashboard_lines(generated.admin, token, std::io::stderr().is_terminal());
     terminal::note(format!(
-        "\n`{status}` shows the routes. The dashboard is at http://{}/, and its token is in {}.",
-        reachable(generated.admin),
-        generated.path.with_file_name(TOKEN_FILE).display()
+        "\nOnce it runs, `{status}` and the dashboard show the routes.\n\n{}",
+        dashboard.trim_end()
     ));
 }
 
@@ -191,7 +198,10 @@ fn print_peer_entry(generated: &GeneratedConfig, config: &Config) {
     {
         format!("\"{key}\"")
     } else {
-        "\"sha256:…\"   # from `weida-gateway identity show`, once it has run".to_owned()
+        format!(
+            "\"sha256:…\"   # from `{}`, once it has run",
+            hints::command("identity show")
+        )
     };
     terminal::note(format!(
         "\nTo make this gateway a site of a hub, give it the routes of docs/guides/sites.md,\n\
@@ -219,5 +229,11 @@ fn peer_command(generated: &GeneratedConfig, config: &Config, route: &Route) -> 
     let fingerprint = fingerprint(config)?;
     let address = reachable(generated.listeners.peers?);
     let url = format!("weida://{fingerprint}@{address}{}", route.to.path()?);
-    Some(format!("weida sub --identity me.pem {}", shell_word(&url)))
+    let url = shell_word(&url);
+    let Some(key_file) = &generated.logins.key_file else {
+        return Some(format!("weida sub --identity me.pem {url}"));
+    };
+    let key_file = shell_word(&generated.path.with_file_name(key_file).to_string_lossy());
+    let sudo = hints::sudo_prefix();
+    Some(format!("{sudo}weida sub --identity {key_file} {url}"))
 }

@@ -34,7 +34,7 @@ impl Problem {
             code => format!("{}[{code}]", self.label),
         };
         let style = state_style(&self.label).bold();
-        let message = crate::hints::complete(&self.message);
+        let message = &self.message;
         let text = screen.paragraph(style, &label, &format!("{subjects}: {message}"), 2);
         match &*crate::hints::complete(&self.remedy) {
             "" => text,

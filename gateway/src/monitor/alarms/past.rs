@@ -5,6 +5,7 @@
 //! at most once a minute, and only if they have grown.
 
 mod alarms;
+mod outages;
 mod starts;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use weida_engine::{Store, StoreError};
 use self::alarms::PastAlarms;
 pub(super) use self::alarms::Raise;
 pub use self::alarms::RaisedAlarm;
+use self::outages::{Outage, Outages};
 use self::starts::{MAX_STARTS, StartRecord};
 pub(crate) use self::starts::{NewFolder, Stop};
 pub use self::starts::{PreviousRun, StartInfo};
@@ -34,6 +36,7 @@ use crate::monitor::history::Impact;
 /// The prefixes of the keys, which a row's number follows.
 const ALARM_ROWS: Bytes = Table::Gateway.fixed(b"!past-alarm");
 const START_ROWS: Bytes = Table::Gateway.fixed(b"!past-start");
+const OUTAGE_ROWS: Bytes = Table::Gateway.fixed(b"!past-outage");
 /// The format version of a row.
 const VERSION: u8 = 1;
 /// The most rows of one kind that are read.
@@ -74,6 +77,7 @@ pub struct Past {
 #[derive(Debug, Default)]
 struct Records {
     alarms: PastAlarms,
+    outages: Outages,
     /// The starts by number. The last one is that of this process.
     starts: BTreeMap<u64, StartRecord>,
     is_unsaved: bool,
@@ -109,7 +113,7 @@ impl Past {
     ) {
         let mut saved = self.saved.lock().await;
         if let Some(store) = store {
-            for prefix in [ALARM_ROWS, START_ROWS] {
+            for prefix in [ALARM_ROWS, OUTAGE_ROWS, START_ROWS] {
                 let rows = store.scan(KeyRange::prefix(prefix.to_vec()), MAX_ROWS);
                 // The gateway must start without its history.
                 saved.extend(rows.await.unwrap_or_default());
@@ -138,8 +142,13 @@ impl Past {
     }
 
     /// Records that an alarm was raised.
-    pub(super) fn raise(&self, raise: Raise<'_>) {
+    pub(super) fn raise(&self, mut raise: Raise<'_>) {
         let mut records = self.records.lock();
+        if raise.alarm.code == AlarmCode::BrokerDown
+            && let Some(since) = records.outages.take_unrecorded(&raise.alarm.subject)
+        {
+            raise.since = since;
+        }
         records.is_unsaved = true;
         if records.alarms.raise(raise) {
             self.urgent_change.notify_one();
@@ -152,6 +161,42 @@ impl Past {
         records.is_unsaved = true;
         if records.alarms.clear(code, subject, now) {
             self.urgent_change.notify_one();
+        }
+    }
+
+    /// Records that a broker is down, whether or not its `alarm` has been raised yet.
+    pub(super) fn sample_outage(&self, alarm: Alarm, since: Timestamp, now: Timestamp) {
+        let mut records = self.records.lock();
+        if records.outages.sample(alarm, since, now) {
+            records.is_unsaved = true;
+            self.urgent_change.notify_one();
+        }
+    }
+
+    /// Ends the outages of the brokers that are no longer down. One that has lasted `min_seconds`
+    /// across a restart gets its entry, even if it has raised no alarm.
+    pub(super) fn end_outages(
+        &self,
+        is_down: impl Fn(&str) -> bool,
+        min_seconds: u64,
+        now: Timestamp,
+        impact: impl Fn(&Alarm) -> Impact,
+    ) {
+        let ended = self.records.lock().outages.take_ended(is_down);
+        for outage in ended {
+            self.records.lock().is_unsaved = true;
+            if outage.is_written() {
+                self.urgent_change.notify_one();
+            }
+            if let Some((alarm, since)) = outage.into_unrecorded(min_seconds, now) {
+                self.raise(Raise {
+                    alarm: &alarm,
+                    since,
+                    impact: impact(&alarm),
+                    caused_by: None,
+                });
+                self.clear(alarm.code, &alarm.subject, now);
+            }
         }
     }
 
@@ -213,6 +258,9 @@ impl Past {
 impl Records {
     fn start(&mut self, saved: &Rows, name: &str, new_folder: Option<NewFolder>, now: Timestamp) {
         self.alarms.restore(decode(saved, &ALARM_ROWS), now);
+        let outages = decode(saved, &OUTAGE_ROWS).into_values();
+        let recorded_until = |broker: &str| self.alarms.last_end(AlarmCode::BrokerDown, broker);
+        self.outages.restore(outages, recorded_until, now);
         self.starts = decode(saved, &START_ROWS);
         let previous = self.starts.last_key_value();
         let number = previous.map_or(0, |(number, _)| number + 1);
@@ -240,6 +288,10 @@ impl Records {
             let key = row_key(&ALARM_ROWS, number);
             rows.insert(key.clone(), record::encode(&key, VERSION, alarm));
         }
+        for (number, outage) in (0..).zip(self.outages.iter()) {
+            let key = row_key(&OUTAGE_ROWS, number);
+            rows.insert(key.clone(), record::encode(&key, VERSION, outage));
+        }
         for (number, start) in &self.starts {
             let key = row_key(&START_ROWS, *number);
             rows.insert(key.clone(), record::encode(&key, VERSION, start));
@@ -262,6 +314,8 @@ struct AnyAlarm {
 fn is_undecodable(key: &[u8], value: &[u8]) -> bool {
     let error = if key.starts_with(&ALARM_ROWS) {
         record::decode::<AnyAlarm>(key, VERSION, value).err()
+    } else if key.starts_with(&OUTAGE_ROWS) {
+        record::decode::<Outage>(key, VERSION, value).err()
     } else {
         record::decode::<StartRecord>(key, VERSION, value).err()
     };

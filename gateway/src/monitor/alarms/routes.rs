@@ -40,7 +40,7 @@ pub(super) fn limit_advice(alarm: &mut Alarm, route: &RouteHandle) {
 }
 
 /// Returns the alarms for messages that do not move.
-pub(super) fn waits(route: &RouteHandle, now: Instant) -> Vec<Alarm> {
+pub(super) fn waits(route: &RouteHandle, started: Instant, now: Instant) -> Vec<Alarm> {
     let name = route.name().as_str();
     let (state, reason) = route.state(now);
     let mut alarms = Vec::new();
@@ -50,8 +50,9 @@ pub(super) fn waits(route: &RouteHandle, now: Instant) -> Vec<Alarm> {
             reason.map_text(|text| format!("{} for more than a minute: {text}", state.as_str()));
         alarms.push(alarm(AlarmCode::RouteStuck, name, cause));
     }
+    // A backlog from before the start gets the same time to drain as a new one.
     if let Some(oldest) = route.engine().oldest()
-        && has_elapsed(ALARM_DELAY, oldest, now)
+        && has_elapsed(ALARM_DELAY, oldest.max(started), now)
     {
         let age = humantime::format_duration(Duration::from_secs((now - oldest).as_secs()));
         let sender = route.engine().main_sender();

@@ -26,7 +26,7 @@ pub(super) fn abandoned(infos: &[QueueInfo]) -> Option<Alarm> {
     let path = fullest.parent.as_deref()?;
     let remedy = format!(
         "Start its consumer, or delete it with `weida-gateway queues delete {}`.",
-        fullest.path
+        crate::hints::word(&fullest.path)
     );
     Some(alarm(AlarmCode::SubscriptionAbandoned, path, message).with_remedy(&remedy))
 }

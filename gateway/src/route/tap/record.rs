@@ -34,6 +34,8 @@ pub(crate) struct TapRecord {
     principal: Option<String>,
     /// Client ID of the sender. Not authenticated.
     client_id: Option<String>,
+    /// The broker from which the message was read.
+    broker: Option<String>,
     /// The message as the source delivered it.
     input: MessageSample,
     /// The message as the destination gets it. Absent if the route's rules stopped it.
@@ -124,12 +126,23 @@ impl TapRecord {
         let session = envelope.session.as_deref();
         let principal = session.and_then(|session| session.principal.as_ref());
         let principal = principal.map(ToString::to_string);
+        // A broker's connection has no login, and the broker's name in place of a client ID.
+        let is_broker = session.is_some_and(|session| {
+            session.principal.is_none() && session.client_id == session.listener
+        });
+        let sender = session.map(|session| shorten(&session.client_id));
+        let (broker, client_id) = if is_broker {
+            (sender, None)
+        } else {
+            (None, sender)
+        };
         Self {
             number,
             received_at_ms: u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(0),
             received_at: Instant::now(),
             principal: principal.or_else(|| envelope.peer_text().map(Into::into)),
-            client_id: session.map(|session| shorten(&session.client_id)),
+            client_id,
+            broker,
             input: MessageSample::input(envelope),
             output: None,
             reply: None,

@@ -92,6 +92,7 @@ pub(crate) struct DeadLetterIndex {
     further_parts: usize,
     hasher: RandomState,
     pub(super) evicted: u64,
+    pub(super) failed_replays: u64,
     pub(super) last_eviction: Option<Instant>,
 }
 

@@ -28,7 +28,8 @@ pub(crate) fn report_missing_store(data_dir: &Path, settings: &Settings, metrics
             path = %settings.path.display(),
             last_path = %String::from_utf8_lossy(&last),
             "store of the last run is missing, starting with an empty one; to get its messages \
-             back, stop the gateway and put the folder back or run `weida-gateway store restore FOLDER`"
+             back, stop the gateway and put the folder back or run `{}`",
+            crate::hints::command("store restore FOLDER")
         );
         StoreMetrics::new(metrics).record_missing();
     }

@@ -25,7 +25,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
     }
 }
 
-/// Passes the field `remedy` through [`hints::remedy`], and the others through [`hints::complete`].
+/// Passes the field `remedy` through [`hints::remedy`], and the others through [`hints::explain`].
 struct RemedyVisitor<'a>(DefaultVisitor<'a>);
 
 impl Visit for RemedyVisitor<'_> {
@@ -33,13 +33,13 @@ impl Visit for RemedyVisitor<'_> {
         if field.name() == "remedy" {
             self.0.record_str(field, &hints::remedy(value));
         } else {
-            self.0.record_str(field, &hints::complete(value));
+            self.0.record_str(field, &hints::explain(value));
         }
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         let text = format!("{value:?}");
-        let text = hints::complete(&text);
+        let text = hints::explain(&text);
         self.0.record_debug(field, &format_args!("{text}"));
     }
 }

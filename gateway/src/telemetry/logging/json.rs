@@ -48,7 +48,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
         for (name, value) in &mut fields {
             match value {
                 Value::String(text) if name == "remedy" => *text = hints::remedy(text),
-                Value::String(text) => *text = hints::complete(text).into_owned(),
+                Value::String(text) => *text = hints::explain(text).into_owned(),
                 _ => {}
             }
         }

@@ -319,7 +319,7 @@ async fn bridge_under_systemd_keeps_the_state_that_it_has_elsewhere() {
 
 /// A read-only volume cannot have the socket.
 #[tokio::test(flavor = "multi_thread")]
-async fn bridge_in_the_image_is_healthy_without_its_admin_socket() {
+async fn bridge_in_the_image_listens_on_loopback_and_is_healthy_without_its_admin_socket() {
     let volume = tempfile::tempdir().unwrap();
     let runtime = tempfile::tempdir().unwrap();
     let process = Process::builder(BINARY)
@@ -329,9 +329,14 @@ async fn bridge_in_the_image_is_healthy_without_its_admin_socket() {
         .env("STATE_DIRECTORY", volume.path())
         .ready(Ready::Line("is running".to_owned()))
         .ready_within(TIMEOUT);
-    let _bridge = process.spawn().await.unwrap();
+    let bridge = process.spawn().await.unwrap();
     let folder = std::fs::read_dir(volume.path()).unwrap().next().unwrap();
-    std::fs::remove_file(folder.unwrap().path().join("admin.sock")).unwrap();
+    let folder = folder.unwrap().path();
+    let token = folder.join("admin_token");
+    assert_prints(&bridge, &format!("Token in   {}", token.display())).await;
+    let address = std::fs::read_to_string(runtime.path().join("weida-gateway.address")).unwrap();
+    assert!(address.starts_with("127.0.0.1:"), "{address}");
+    std::fs::remove_file(folder.join("admin.sock")).unwrap();
     let check = std::process::Command::new(BINARY)
         .args(["status", "--ready"])
         .env("WEIDA_GATEWAY_IMAGE", "image")

@@ -186,10 +186,13 @@ fn flags_give_a_valid_file_for_every_kind_of_broker() {
     ] {
         let folder = folder_with_secret();
         let (file, messages) = generate(folder.path(), arguments, "");
-        assert!(
-            messages.contains("weida sub --identity me.pem 'weida://sha256:"),
-            "{messages}"
-        );
+        let key = if arguments.contains("gw@") {
+            "client.pem"
+        } else {
+            "me.pem"
+        };
+        let command = format!("weida sub --identity {key} 'weida://sha256:");
+        assert!(messages.contains(&command), "{messages}");
         assert_eq!(
             file.contains("password_file = \"secret\""),
             arguments.contains("gw@")
@@ -281,6 +284,45 @@ fn open_listeners_are_announced() {
         );
         for output in [messages, file] {
             assert_eq!(output.matches(ACCESS).count(), listeners, "{output}");
+        }
+    }
+}
+
+#[test]
+fn listeners_need_a_generated_login_if_a_broker_has_one() {
+    for more in [
+        "--image i",
+        "--image i --network n",
+        "--serve-mqtt 127.0.0.1:1 --to /p",
+    ] {
+        let folder = folder_with_secret();
+        let path = |name| folder.path().join(name);
+        let arguments = format!("--broker mqtts://gw@a --password-file secret {more}");
+        let (file, messages) = generate(folder.path(), &arguments, "");
+        let table: toml::Table = file.parse().unwrap();
+        let rules = table["acl"].as_array().unwrap().iter();
+        let principals = rules.flat_map(|rule| rule["principals"].as_array().unwrap());
+        let key = weida::Identity::from_pem_file(path("client.pem")).fingerprint();
+        assert_eq!(
+            Vec::from_iter(principals.filter_map(toml::Value::as_str)),
+            ["user:client", &format!("peer:{}", key.unwrap())]
+        );
+        assert!(!file.contains("anonymous"), "{file}");
+        let password = std::fs::read_to_string(path("client.password")).unwrap();
+        assert_eq!(
+            run(folder.path(), "passwd verify client", &password).0,
+            Some(0)
+        );
+        for name in ["client.pem", "client.password", "users.passwd"] {
+            assert_eq!(mode(&path(name)), 0o600);
+        }
+        assert!(
+            messages.contains("-u client -P \"$(cat client.password)\""),
+            "{messages}"
+        );
+        let token = std::fs::read_to_string(path("admin_token")).unwrap();
+        for unexpected in [&password, token.trim_end(), "no login is required"] {
+            assert!(!messages.contains(unexpected), "{messages}");
         }
     }
 }

@@ -55,6 +55,21 @@ fn failure_of(gateway: &BlockingGateway, arguments: &str) -> String {
 }
 
 #[test]
+fn age_of_the_oldest_message_survives_a_restart() {
+    let (mut gateway, _socket) = with_backlog();
+    let age = |gateway: &BlockingGateway| {
+        gateway.get("routes")["items"][0]["oldest_age_seconds"]
+            .as_f64()
+            .unwrap()
+    };
+    wait_until(|| age(&gateway) > 1.5);
+    gateway.kill();
+    gateway.start();
+    let uptime = gateway.get("status")["uptime_seconds"].as_f64().unwrap();
+    assert!(age(&gateway) > uptime + 1.0);
+}
+
+#[test]
 fn repair_removes_only_the_record_that_verify_finds() {
     let (mut gateway, _socket) = with_backlog();
     assert!(gateway.stdout_of("store verify").starts_with("no damage"));

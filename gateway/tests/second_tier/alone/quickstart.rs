@@ -9,8 +9,6 @@ use weida_testkit::{Signal, free_address};
 
 use crate::common::quickstart::{Api, Quickstart, edit};
 
-const TOKEN: &str = "a-token-for-the-quickstart-tests";
-
 /// While the first ones are paused, the others still have messages.
 const ROUTES: [&str; 5] = [
     "plant-to-zmq",
@@ -27,27 +25,16 @@ async fn demo_with_short_timeouts(folder: &Path) -> (Quickstart, Api) {
     let arguments = ["--demo", "--weida", &weida];
     let (first, _) = Api::start(folder, &arguments).await;
     assert_eq!(first.stop().await.code(), Some(0));
-    // With an edited configuration, the dashboard's buttons need a token.
-    let token = folder.join("token");
-    std::fs::write(&token, TOKEN).expect("the token is written");
-    std::fs::set_permissions(&token, std::os::unix::fs::PermissionsExt::from_mode(0o600))
-        .expect("the mode is set");
     let mqtt = "protocol = \"mqtt\"";
     let next = "[[listener]]\nname = \"zmq\"";
     edit(
         folder,
         &[
             (mqtt, &format!("keep_alive_max = \"2s\"\n{mqtt}")),
-            (
-                "\n[admin]\n",
-                &format!("\n[admin]\ntoken_file = {token:?}\n"),
-            ),
             (next, &format!("amqp = {{ idle_timeout = \"2s\" }}\n{next}")),
         ],
     );
-    let (gateway, mut api) = Api::start(folder, &arguments).await;
-    api.authorization = format!("Authorization: Bearer {TOKEN}\r\n");
-    (gateway, api)
+    Api::start(folder, &arguments).await
 }
 
 /// Longer than the shortened timeouts, including MQTT's grace of half a keep-alive.

@@ -198,7 +198,12 @@ impl RouteCore {
             .entries
             .iter()
             .filter(|(_, entry)| entry.state != State::Held)
-            .map(|(_, entry)| entry.envelope.received_at);
+            .map(|(_, entry)| entry.envelope.held_since());
         in_memory.chain(self.backlog.oldest()).min()
+    }
+
+    /// Sets when the oldest row that an earlier run left in the spool arrived.
+    pub(crate) const fn set_oldest_row(&mut self, arrival: Instant) {
+        self.backlog.set_oldest(arrival);
     }
 }

@@ -68,7 +68,7 @@ bind = "127.0.0.1:{admin}"
 "##
     ))
     .await;
-    let url = format!("http://127.0.0.1:{admin}");
+    let config = gateway.path("gateway.toml");
     let expect_both_routes = async |state: &str, reason: &str| {
         for route in ["push", "subscribe"] {
             let series =
@@ -79,7 +79,7 @@ bind = "127.0.0.1:{admin}"
             )
             .await;
             assert!(reached.is_some(), "{route} is not {state}");
-            let arguments = ["status", "--url", &url];
+            let arguments = ["status", "--config", config.to_str().unwrap()];
             let (code, output, _) =
                 run_command(bin("weida-gateway").unwrap(), &arguments, b"").await;
             assert_eq!(code, Some(0), "readiness does not depend on peers");

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::time::timeout;
 use weida_testkit::{
-    Gateway, NatsServer, NatsVersion, Signal, TIMEOUT, eventually_some, free_port, http_get,
+    Gateway, NatsServer, NatsVersion, Signal, TIMEOUT, eventually_some, free_port,
 };
 use weida_zmq::{Context, PushSocket, SubSocket};
 
@@ -186,7 +186,7 @@ async fn mistyped_subject_does_not_delete_the_backlog() {
 
         let gateway = fixture.start(&[("r", mistyped.as_str(), TO_STREAM)]).await;
         let find_error = || async {
-            let route = http_get(&gateway.admin, "/api/v1/routes/r").await;
+            let route = gateway.page("/api/v1/routes/r").await;
             route.find("previous subjects have a backlog")
         };
         assert!(eventually_some(find_error, TIMEOUT).await.is_some());
@@ -236,7 +236,7 @@ async fn new_id_starts_over_and_the_old_consumer_is_an_alarm() {
     let gateway = fixture.start(&[("new", FROM_STREAM, to)]).await;
     fixture.client.wait_for_count("A", 20).await;
     let find_alarm = || async {
-        let status = http_get(&gateway.admin, "/api/v1/status").await;
+        let status = gateway.page("/api/v1/status").await;
         status.find(r#"-old\" of stream \"IN\" at broker"#)
     };
     assert!(eventually_some(find_alarm, TIMEOUT).await.is_some());
@@ -366,7 +366,7 @@ async fn oversized_message_does_not_affect_others_and_long_topics_pass() {
     }
     let gateway = fixture.start(&routes).await;
     let is_subscribed = || async {
-        let route = http_get(&gateway.admin, "/api/v1/routes/subject").await;
+        let route = gateway.page("/api/v1/routes/subject").await;
         let route: Value = serde_json::from_str(&route).unwrap();
         (route["state"] == "idle").then_some(())
     };

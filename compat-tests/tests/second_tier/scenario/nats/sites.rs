@@ -2,9 +2,7 @@
 
 use serde_json::Value;
 use tempfile::TempDir;
-use weida_testkit::{
-    Gateway, NatsServer, NatsVersion, TIMEOUT, eventually_some, free_port, http_get,
-};
+use weida_testkit::{Gateway, NatsServer, NatsVersion, TIMEOUT, eventually_some, free_port};
 
 use super::NatsClient;
 
@@ -85,7 +83,7 @@ impl Sites {
                 &format!("[[route]]\nname = 'r{index}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n");
         }
         let gateway = Gateway::run_in(self.folders[index].path().to_owned(), &config).await;
-        let routes = || http_get(&gateway.admin, "/api/v1/routes");
+        let routes = || gateway.page("/api/v1/routes");
         let connected = || async {
             let routes: Value = serde_json::from_str(&routes().await).ok()?;
             let is_up = |route: &Value| route["state"] == "idle" || route["state"] == "running";

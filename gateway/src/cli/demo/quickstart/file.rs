@@ -10,7 +10,6 @@ use std::path::Path;
 use sha2::{Digest as _, Sha256};
 
 use crate::cli::serving::TOKEN_FILE;
-use crate::config::ConfigSource;
 
 const CHECKSUM_PREFIX: &str = "# Checksum, used by quickstart to detect edits: ";
 
@@ -24,21 +23,6 @@ pub(super) struct Options {
     pub(super) demo: bool,
     /// Adds a route to this NATS server.
     pub(super) nats: Option<SocketAddr>,
-}
-
-impl Options {
-    /// Returns whether other machines can reach the admin API.
-    pub(super) const fn needs_token(&self) -> bool {
-        !self.admin.ip().is_loopback()
-    }
-}
-
-/// Returns whether a configuration is exactly as `quickstart` generated it, without files in `conf.d`
-/// or overrides from the environment.
-pub(super) fn is_generated(source: &ConfigSource) -> bool {
-    let mut values = source.root.values().into_iter();
-    matches!(&source.files[..], [(_, bytes)] if has_checksum(bytes))
-        && !values.any(|(location, _)| location.is_override())
 }
 
 /// Returns whether a file exists at `path` that is not exactly as `quickstart` generated it.
@@ -155,11 +139,6 @@ fn text(options: &Options) -> String {
     } = options;
     let path = path(*demo);
     let nats = nats.map(to_nats).unwrap_or_default();
-    let token = if options.needs_token() {
-        format!("token_file = \"{TOKEN_FILE}\"\n")
-    } else {
-        String::new()
-    };
     let [filter, drain_timeout, listeners, routes, acl] = if *demo {
         ["plant/#", "1s", DEMO_LISTENERS, DEMO_ROUTES, DEMO_ACL]
     } else {
@@ -237,7 +216,8 @@ max_message_bytes = "1MiB"
 # The dashboard, the admin API, /livez, /readyz and /metrics.
 [admin]
 bind = "{admin}"
-{token}
+token_file = "{TOKEN_FILE}"         # without it, the API shows only states and counters
+
 # quickstart prints only warnings and rejected MQTT clients unless you pass `--log info`.
 [telemetry]
 log = {{ format = "text", level = "info" }}
@@ -273,6 +253,7 @@ mod tests {
                 demo,
                 ..options(ip)
             };
+            crate::cli::serving::ensure_token(folder.path()).unwrap();
             write(folder.path(), &file, &options).unwrap();
             let (config, warnings) = load(&config_input(file))
                 .unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));

@@ -12,7 +12,7 @@ use crate::monitor::{Alarm, AlarmCode};
 /// The number of alarms that are kept.
 pub(super) const MAX_ALARMS: usize = 100;
 /// An alarm that is raised again within this many seconds continues its entry.
-const RECURRENCE_SECONDS: u64 = 60 * 60;
+pub(super) const RECURRENCE_SECONDS: u64 = 60 * 60;
 /// An alarm that has recurred more often is written only with the next periodic write.
 const MAX_URGENT_COUNT: u64 = 5;
 /// The number of bytes of a message that are kept.
@@ -194,6 +194,13 @@ impl PastAlarms {
         let recent = records.filter(|record| record.until.is_none_or(|until| until > since));
         let found = recent.filter(|record| record.code == code);
         found.map(|record| record.subject.clone()).collect()
+    }
+
+    /// Returns when the last entry with `code` and `subject` has ended.
+    pub(super) fn last_end(&self, code: AlarmCode, subject: &str) -> Option<Timestamp> {
+        let records = self.records().map(|(_, record)| record);
+        let own = records.filter(|record| record.is_for(code, subject));
+        own.filter_map(|record| record.until).max()
     }
 
     pub(super) fn records(&self) -> impl Iterator<Item = (u64, &AlarmRecord)> {

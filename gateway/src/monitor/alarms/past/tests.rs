@@ -165,3 +165,49 @@ async fn only_changes_are_written_and_figures_at_most_once_a_minute() {
         () = past.save_changes() => {}
     }
 }
+
+#[tokio::test]
+async fn outage_with_a_restart_in_the_middle_is_listed_whole() {
+    // The seconds at which the broker is back, and whether it is still down after the restart.
+    for (end, is_confirmed, expected) in
+        [(190, true, Some(90)), (155, true, None), (190, false, None)]
+    {
+        for has_crashed in [false, true] {
+            let store = new_store();
+            let past = start(&store, 0).await;
+            past.sample_outage(outage(), 100, 145);
+            if has_crashed {
+                past.save().await.unwrap();
+            } else {
+                stop(&past, 145, false).await;
+            }
+            let past = start(&store, 150).await;
+            if is_confirmed {
+                past.sample_outage(outage(), 150, 151);
+            }
+            past.end_outages(|_| false, 60, end, |_| Impact::default());
+            past.save().await.unwrap();
+            let listed = start(&store, 200).await.alarms();
+            let seconds = Vec::from_iter(listed.iter().map(|entry| entry.seconds));
+            assert_eq!(seconds, Vec::from_iter(expected), "{end} {is_confirmed}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn alarm_after_a_restart_begins_with_its_outage() {
+    let store = new_store();
+    let past = start(&store, 0).await;
+    past.sample_outage(outage(), 100, 101);
+    stop(&past, 102, false).await;
+    let past = start(&store, 150).await;
+    past.sample_outage(outage(), 150, 210);
+    raise(&past, &outage(), 150, None);
+    past.clear(AlarmCode::BrokerDown, "cloud", 300);
+    past.end_outages(|_| false, 60, 300, |_| Impact::default());
+    let listed = past.alarms();
+    assert_eq!(
+        (listed.len(), listed[0].count, listed[0].seconds),
+        (1, 1, 200)
+    );
+}

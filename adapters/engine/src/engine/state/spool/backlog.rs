@@ -65,6 +65,10 @@ impl Backlog {
         (self.messages > 0).then_some(self.oldest)
     }
 
+    pub(crate) const fn set_oldest(&mut self, arrival: Instant) {
+        self.oldest = arrival;
+    }
+
     /// Returns the messages and bytes by which the backlog has grown since the last delivery.
     pub(crate) const fn growth(&self) -> (u64, u64) {
         let (messages, bytes) = self.at_last_delivery;
@@ -102,7 +106,7 @@ impl Backlog {
     /// Counts a message that has left memory.
     pub(crate) fn add(&mut self, envelope: &Envelope, sender: Sender) {
         if self.messages == 0 {
-            self.oldest = envelope.received_at;
+            self.oldest = envelope.held_since();
         }
         self.messages += 1;
         self.bytes += envelope.spooled_bytes();
@@ -123,7 +127,7 @@ impl Backlog {
     pub(crate) fn remove(&mut self, envelope: &Envelope, sender: Sender) {
         self.messages = self.messages.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(envelope.spooled_bytes());
-        self.oldest = envelope.received_at;
+        self.oldest = envelope.held_since();
         if let Some(count) = self.count_of(sender) {
             count.messages -= 1;
         }

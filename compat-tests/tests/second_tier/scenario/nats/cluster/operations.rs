@@ -1,7 +1,7 @@
 //! Import, mismatched settings, compaction, failover and a lost stream, with a single NATS server.
 
 use std::io;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use weida_testkit::raw_mqtt::{encode_string, packet, puback, publish};
 use weida_testkit::{
     Gateway, NatsServer, NatsVersion, Process, Ready, Signal, TIMEOUT, bin, eventually_some,
-    free_port, http_get, run_command,
+    free_port, run_command,
 };
 
 use super::acceptance::RECOVERY_TIMEOUT;
@@ -90,8 +90,12 @@ subscribe = ["#"]
     }
 
     async fn status(&self) -> Value {
-        let admin = format!("http://127.0.0.1:{}", self.admin);
-        serde_json::from_str(&http_get(&admin, "/api/v1/status").await).unwrap()
+        let gateway = Gateway::builder_in(self.folder.path());
+        let (_, status) = gateway
+            .request_locally("GET", "/api/v1/status")
+            .await
+            .unwrap();
+        serde_json::from_str(&status).unwrap()
     }
 }
 
@@ -191,17 +195,26 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
     first.configure(&key, &servers, CLUSTER);
     let (is_ok, output) = first.command(&["run"]).await;
     assert!(!is_ok && output.contains("cluster import"), "{output}");
-    // Root gives its files to the gateway's user, who could not open them otherwise.
+    // Root writes as the gateway's user, who could not open the files otherwise.
     let is_root = rustix::process::geteuid().is_root();
     let data = first.folder.path().join("data");
+    let give_to = async |user: &str| {
+        let folder = first.folder.path().to_str().unwrap();
+        assert_eq!(
+            run_command("chown", &["-R", user, folder], b"").await.0,
+            Some(0)
+        );
+    };
     if is_root {
-        chown(&data, Some(1), None).unwrap();
+        give_to("1").await;
     }
     let (is_ok, output) = first.command(&["cluster", "import"]).await;
     assert!(is_ok, "{output}");
     if is_root {
-        assert_eq!(data.join("lock").metadata().unwrap().uid(), 1);
-        chown(&data, Some(0), None).unwrap();
+        for entry in data.read_dir().unwrap() {
+            assert_eq!(entry.unwrap().metadata().unwrap().uid(), 1);
+        }
+        give_to("0").await;
     }
     let not_a_store = second.folder.path().to_str().unwrap();
     let replace = ["cluster", "import", not_a_store, "--replace"];
