@@ -150,10 +150,14 @@ impl RouteCore {
         entry.is_exempt_from_limits = true;
         self.window.exempt(entry.size);
         let key_id = entry.key;
+        let next = entry.order.next;
         if let Some(key) = self.keys.table.get_mut(&key_id) {
             key.in_flight = key.in_flight.saturating_sub(1);
             self.refresh_key(key_id, now);
         }
+        // A stalled consumer can hold the message for hours, so no confirmation may wait for it.
+        self.send_lists.unlink(id.index, &mut self.entries);
+        self.complete_deferred(next, now);
     }
 
     /// Handles the sink's outcome for a delivery.

@@ -408,6 +408,18 @@ async fn slow_message_defers_only_the_newest_confirmation_for_long() {
     assert!(route.take().await.is_empty());
 }
 
+#[tokio::test(start_paused = true)]
+async fn message_at_a_stalled_consumer_defers_no_confirmation() {
+    let mut route = Route::new(|_| {});
+    route.send("a", 1..=2);
+    let sent = route.take().await;
+    route.sink.complete([(sent[1].id, Outcome::Accepted)]);
+    route.sink.exempt_from_limits(&[sent[0].id]);
+    sleep(SECOND * 2).await;
+    let ack = (2, AckAction::Acknowledge, Outcome::Accepted);
+    assert!(route.acks().await.contains(&ack));
+}
+
 /// The destination discards messages without an answer, and also those whose ID it knows.
 #[tokio::test(start_paused = true)]
 async fn newest_message_arrives_last_after_others_were_passed_over() {
