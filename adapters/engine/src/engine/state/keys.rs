@@ -1,8 +1,8 @@
 //! Per-key queues for ordering keys that cannot use the route's main queue.
 //!
 //! A key is in this table only while its [state](KeyState) is not `Sending`, while it has spooled
-//! messages (*rows*) that the spool reader skipped, while it is silent and has messages, or while the sink limits it to one message in
-//! flight. Other messages never touch the table.
+//! messages (*rows*) that the spool reader skipped, while it is silent and has messages, or while
+//! the sink limits it to one message in flight. Other messages never touch the table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
