@@ -101,7 +101,9 @@ pub fn remove_verified_names(headers: &mut Headers) {
     }
 }
 
-pub(super) fn is_verified_name(name: &str) -> bool {
+/// Returns whether a receiver would take a header of this name for a verified sender.
+#[must_use]
+pub fn is_verified_name(name: &str) -> bool {
     // The gateway's own headers are the most frequent ones.
     if name.starts_with("gateway.") || PROTOCOL_PREFIXES.iter().any(|own| name.starts_with(own)) {
         return false;

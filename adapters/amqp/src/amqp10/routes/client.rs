@@ -23,6 +23,7 @@ mod subscriptions;
 use std::collections::HashSet;
 
 use tracing::warn;
+use weida_engine::message::reserved::is_verified_name;
 use weida_engine::{ConnectionState, HeaderNames, Reason, RouteId};
 
 use self::outcomes::Fault;
@@ -63,7 +64,7 @@ fn adapt_to_broker(message: &mut Message, product: Product, allowed: &HeaderName
 }
 
 /// Turns the annotations whose keys lack `x-` into application properties. Returns how many it
-/// dropped instead, because a property has their name.
+/// dropped instead, because a property has their name, or because it states a verified sender.
 fn move_reserved_annotations(message: &mut Message) -> u64 {
     let Value::Map(annotations) = &mut message.message_annotations else {
         return 0;
@@ -84,7 +85,8 @@ fn move_reserved_annotations(message: &mut Message) -> u64 {
     let mut dropped = 0;
     for (key, value) in reserved {
         let name: Box<str> = key.as_text().unwrap_or_default().into();
-        if !names.insert(name.clone()) {
+        // The route has removed such names from the properties, but not from the annotations.
+        if is_verified_name(&name) || !names.insert(name.clone()) {
             dropped += 1;
             continue;
         }
@@ -161,4 +163,23 @@ fn needs_operator(cause: &ClientError) -> bool {
     matches!(fault, Some(Fault::Missing | Fault::Denied))
         || cause.is(Condition::NotAllowed)
         || matches!(cause, ClientError::Unsuitable(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn annotation_does_not_become_a_verified_sender() {
+        let annotation = |name: &str| (Value::Symbol(name.into()), Value::String("admin".into()));
+        let annotations = ["JMSXUserID", "remote_user", "iothub-enqueuedtime"].map(annotation);
+        let mut message = Message {
+            message_annotations: Value::Map(annotations.into()),
+            ..Message::default()
+        };
+        assert_eq!(move_reserved_annotations(&mut message), 2);
+        let properties = &message.application_properties;
+        assert!(properties.get("JMSXUserID").is_none());
+        assert!(properties.get("iothub-enqueuedtime").is_some());
+    }
 }
