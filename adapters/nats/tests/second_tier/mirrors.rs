@@ -61,9 +61,11 @@ async fn message_for_another_stream_is_rejected(version: Version) {
     let client = connect_client(&server).await;
     client.create_stream("S", &["s.>", "moved.>"]).await;
     client.create_stream("OTHER", &["other.>"]).await;
+    let sources = json!([{ "name": "OTHER" }]);
+    create(&client, json!({ "name": "ALL", "sources": sources })).await;
     let broker = broker_config(&server);
     let rejected = Outcome::Refused(Refusal::Rejected);
-    for name in ["S", "MISSING"] {
+    for name in ["S", "MISSING", "ALL"] {
         let (fixture, out) = Fixture::with_sink(&broker, stream_sink("out", stream(name)));
         fixture.wait_connected("out").await;
         assert_eq!(push(&out, envelope("other.a", "1")).await, rejected);

@@ -467,7 +467,9 @@ impl StreamSession {
         let subjects: Option<Vec<String>> = serde_json::from_value(config["subjects"].clone()).ok();
         self.lists_subjects = subjects.is_some();
         if let Some(owners) = &mut self.options.owners {
-            let has_no_subjects = self.is_missing || config["mirror"].is_object();
+            // nats-server 2.9 to 2.15 gives a stream that copies others no default subject.
+            let is_copy = config["mirror"].is_object() || config["sources"].is_array();
+            let has_no_subjects = self.is_missing || is_copy;
             owners.set_own_subjects(subjects.or_else(|| has_no_subjects.then(Vec::new)));
         }
         let in_flight = Capacity {
