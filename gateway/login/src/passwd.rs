@@ -312,6 +312,9 @@ fn check_name(name: &str) -> Result<(), PasswdError> {
         "it starts with `#`"
     } else if name.contains(char::is_control) {
         "it contains a control character"
+    } else if name.starts_with('\u{feff}') {
+        // Reading the file would remove it from the name.
+        "it starts with a byte order mark"
     } else if name.trim() != name {
         "it starts or ends with a space"
     } else {
@@ -325,4 +328,16 @@ fn check_name(name: &str) -> Result<(), PasswdError> {
 
 fn is_comment(line: &str) -> bool {
     line.trim_end().is_empty() || line.starts_with('#')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_with_a_byte_order_mark_is_refused() {
+        let mut file = PasswordFile::parse("").unwrap();
+        let names = ["anna".to_owned(), "\u{feff}anna".to_owned()];
+        assert!(file.generate(&names).is_err());
+    }
 }
