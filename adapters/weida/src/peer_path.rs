@@ -41,7 +41,7 @@ impl PeerPath {
 
     /// Returns the path for a message, whether or not a peer has that name.
     pub(crate) fn select(&self, route: &Route, envelope: &Envelope) -> Result<String, SendFailure> {
-        match route.render(&self.selector, envelope) {
+        match route.render_selector(&self.selector, envelope) {
             Ok(name) => Ok(self.of(&name)),
             Err(error) => Err(SendFailure::dropped(error.cause(), error.to_string())),
         }

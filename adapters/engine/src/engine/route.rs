@@ -16,6 +16,7 @@ pub use super::guarantee::DeliveryClass;
 use super::guarantee::{DeliveryPlan, Guarantee};
 use crate::dyn_eq::{DynEq, compare_by_value};
 use crate::message::envelope::Envelope;
+use crate::message::header_names::HeaderNames;
 use crate::message::headers::Headers;
 use crate::message::names::{
     Captures, NameError, ReservedNameError, ReservedNames, Template, TopicSyntax, WEIDA,
@@ -55,6 +56,8 @@ pub struct Route {
     pub name_evaluator: Option<Arc<dyn NameEvaluator>>,
     /// The route's `headers.set`, which those templates read in preference to a sender's headers.
     pub set_headers: Headers,
+    /// The names in the route's `headers.compute`.
+    pub computed_headers: HeaderNames,
     /// Reads the outcomes of messages from the destination's response, if the sink has an
     /// [expression](crate::adapter::SinkCaps::outcome_expression) for that.
     pub response_evaluator: Option<Arc<dyn ResponseEvaluator>>,
@@ -185,6 +188,7 @@ impl Route {
             topic,
             name_evaluator: None,
             set_headers: Headers::new(),
+            computed_headers: HeaderNames::default(),
             response_evaluator: None,
             column_evaluator: None,
             arrival_columns: Vec::new(),
@@ -340,6 +344,25 @@ impl Route {
     /// See [`Template::render`].
     pub fn render(&self, template: &Template, envelope: &Envelope) -> Result<String, NameError> {
         self.with_captures(envelope, |captures| template.render_unbounded(captures))
+    }
+
+    /// Renders a template that chooses among several destinations, such as the sites of a hub.
+    ///
+    /// # Errors
+    /// See [`Template::render`].
+    pub fn render_selector(
+        &self,
+        template: &Template,
+        envelope: &Envelope,
+    ) -> Result<String, NameError> {
+        // The sender's value must not take the place of a computed one.
+        let is_computed = |name| self.computed_headers.contains_any_spelling(name, false);
+        if template.header_names().any(is_computed) {
+            return self.render(template, envelope);
+        }
+        self.with_captures(envelope, |captures| {
+            template.render_unbounded(&self.as_arrived(captures, envelope, &envelope.name_values))
+        })
     }
 
     /// Returns the start of a message's destination name that the message cannot influence.

@@ -334,6 +334,7 @@ fn route(
         topic: templates.topic().clone(),
         name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
         set_headers,
+        computed_headers: options.headers.compute.keys().map(String::as_str).collect(),
         response_evaluator: expressions::compile_outcome(draft, out),
         column_evaluator: column_evaluator.map(|pipeline| pipeline as Arc<dyn ColumnEvaluator>),
         arrival_columns: Vec::new(),

@@ -152,16 +152,21 @@ impl RouteCore {
         let mut overdue = Vec::new();
         for tail in self.send_lists.tails.values() {
             let newest_first = successors(Some(*tail), |index| self.entries[*index].order.previous);
-            let mut deferred = newest_first.filter_map(|index| {
-                let accepted = self.entries[index].accepted.as_ref()?;
-                Some((index, accepted.at))
-            });
-            if deferred.next().is_some() {
+            let mut has_newest = false;
+            for index in newest_first {
+                let entry = &self.entries[index];
+                let Some(accepted) = &entry.accepted else {
+                    continue;
+                };
                 self.send_lists.has_deferred = true;
+                if !has_newest && entry.may_be_resent() {
+                    has_newest = true;
+                } else if accepted.at + DEFER_FOR <= now {
+                    overdue.push(index);
+                }
             }
-            overdue.extend(deferred.filter(|(_, at)| *at + DEFER_FOR <= now));
         }
-        for (index, _) in overdue.into_iter().rev() {
+        for index in overdue.into_iter().rev() {
             if let Some(accepted) = self.entries[index].accepted.take() {
                 self.handle_outcome(index, accepted.outcome, None, now);
             }
