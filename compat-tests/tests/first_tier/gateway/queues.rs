@@ -215,6 +215,41 @@ async fn consume_command_takes_only_the_messages_that_it_prints() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn consume_command_requeues_the_messages_on_which_its_command_fails() {
+    let (gateway, url) = gateway("listener = 'mqtt', topic = '#'").await;
+    let weida = bin("weida").unwrap();
+    let topic = "a;$(echo b)";
+    for payload in ["1", "2", "3"] {
+        run_command(&weida, &["request", "-t", topic, "-m", payload, &url], b"").await;
+    }
+    let arguments = ["consume", &url, "--exec", "no-such-command"];
+    let (code, _, stderr) = run_command(&weida, &arguments, b"").await;
+    assert_eq!(code, Some(2), "{stderr}");
+
+    // The first attempt at the second message fails.
+    let marker = gateway.path("failed");
+    let script = format!(
+        r#"job=$(cat); [ $job = 2 ] && mkdir '{}' && exit 1; echo "$WEIDA_TOPIC $job""#,
+        marker.display()
+    );
+    let arguments = ["consume", &url, "--exec", &script, "--count", "3"];
+    let (code, stdout, stderr) = run_command(&weida, &arguments, b"").await;
+    let expected = ["1", "2", "3"].map(|job| format!("{topic} {job}"));
+    let mut done = Vec::from_iter(stdout.lines());
+    // Later messages pass one that is requeued.
+    done.sort_unstable();
+    assert_eq!(
+        (code, done.join("\n")),
+        (Some(0), expected.join("\n")),
+        "{stderr}"
+    );
+    assert!(stderr.contains("requeued"), "{stderr}");
+    gateway
+        .wait_for_page("/api/v1/queues", "\"messages\":0,", TIMEOUT)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn message_outside_the_filter_is_not_acknowledged_to_a_plain_queue() {
     let runtime = runtime();
     let listener = runtime.listener();

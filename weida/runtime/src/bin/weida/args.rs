@@ -65,10 +65,12 @@ pub(crate) enum Command {
     /// Payloads go to stdout and topics to stderr.
     #[command(after_help = AFTER_HELP)]
     Sub(SubArgs),
-    /// Take messages from a queue and print them.
+    /// Take messages from a queue, and print them or run a command for each.
     ///
     /// Payloads go to stdout and topics to stderr. A message is acknowledged, which removes it from
-    /// the queue, once it is written. To put a message into a queue, use `weida request`.
+    /// the queue, once it is written. So if a program at the end of a pipe fails, the messages that
+    /// the pipe has buffered are lost; use `--exec` instead. To put a message into a queue, use
+    /// `weida request`.
     #[command(after_help = AFTER_HELP)]
     Consume(ConsumeArgs),
     /// Receive the latest message of each topic from a radio (lossy publisher).
@@ -262,6 +264,11 @@ pub(crate) struct ConsumeArgs {
     /// Print each topic to stdout, followed by a space and the payload.
     #[arg(long, conflicts_with_all = ["json", "framing"])]
     pub(crate) with_topic: bool,
+    /// Run this shell command for each message, one at a time, with the payload on stdin and the
+    /// topic in the variable WEIDA_TOPIC. The message is acknowledged if the command exits with 0, and
+    /// requeued otherwise. Only acknowledged messages count for `--count`.
+    #[arg(long, value_name = "COMMAND", conflicts_with_all = ["json", "framing", "with_topic", "delete"])]
+    pub(crate) exec: Option<String>,
     /// Maximum payload size. Larger messages are rejected with a warning.
     #[arg(long, value_name = "N", default_value_t = 64 * 1024 * 1024)]
     pub(crate) max_bytes: usize,

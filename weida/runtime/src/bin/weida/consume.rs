@@ -1,5 +1,5 @@
-//! `weida consume`: prints and acknowledges the messages of a queue until `--count` is reached or a
-//! signal arrives.
+//! `weida consume`: prints the messages of a queue, or runs a command for each, until `--count` is
+//! reached or a signal arrives.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use weida::{ConsumerOptions, Error, Message, QueueConsumer};
 
 use crate::args::{ConsumeArgs, Framing};
 use crate::client;
+use crate::exec;
 use crate::exit::CliError;
 use crate::framing;
 use crate::signal::shutdown_signal;
@@ -39,6 +40,10 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), CliError> {
     options.max_message_bytes = args.max_bytes;
     if let Some(count) = args.count.and_then(|count| u32::try_from(count).ok()) {
         options.prefetch = options.prefetch.min(count);
+    }
+    if args.exec.is_some() {
+        // Other workers can take the messages that would wait here for a slow command.
+        options.prefetch = 1;
     }
     let runtime = client::runtime()?;
     let tls = client::tls_config(&args.dial)?;
@@ -76,8 +81,8 @@ async fn consume(args: &ConsumeArgs, consumers: &[QueueConsumer]) -> Result<(), 
     let mut messages = select_all(consumers.iter().map(QueueConsumer::messages));
     let mut out = tokio::io::stdout();
     let mut needs_hint = !args.dial.json && args.name.is_none();
-    let mut printed = 0;
-    while args.count.is_none_or(|count| printed < count) {
+    let mut acknowledged = 0;
+    while args.count.is_none_or(|count| acknowledged < count) {
         let next = async { messages.next().await.unwrap_or(Err(Error::NotConnected)) };
         let received = if std::mem::take(&mut needs_hint) {
             timeout(HINT_DELAY, next).await
@@ -86,10 +91,9 @@ async fn consume(args: &ConsumeArgs, consumers: &[QueueConsumer]) -> Result<(), 
         };
         match received {
             Ok(Ok(message)) => {
-                let written = print(args, &message, &mut out).await;
-                written.map_err(CliError::stdout)?;
-                message.ack_pipelined();
-                printed += 1;
+                if handle(args, message, &mut out).await? {
+                    acknowledged += 1;
+                }
             }
             Ok(Err(Error::LimitExceeded(None))) => status!(
                 "rejected: a message is longer than {} bytes (--max-bytes)",
@@ -105,6 +109,25 @@ async fn consume(args: &ConsumeArgs, consumers: &[QueueConsumer]) -> Result<(), 
     Ok(())
 }
 
+/// Processes a message, and returns whether it was acknowledged.
+async fn handle(
+    args: &ConsumeArgs,
+    message: Message,
+    out: &mut tokio::io::Stdout,
+) -> Result<bool, CliError> {
+    if let missed @ 1.. = message.meta().missed()
+        && !args.dial.json
+    {
+        status!("missed {missed} messages; see the gateway's dead letters");
+    }
+    if let Some(command) = &args.exec {
+        return exec::handle(command, message).await;
+    }
+    print(args, &message, out).await.map_err(CliError::stdout)?;
+    message.ack_pipelined();
+    Ok(true)
+}
+
 async fn print(
     args: &ConsumeArgs,
     message: &Message,
@@ -114,9 +137,6 @@ async fn print(
         let line = json_line(message.meta(), message.payload().to_vec());
         framing::write(Framing::Raw, &mut line.as_bytes(), out, usize::MAX).await?;
         return Ok(());
-    }
-    if let missed @ 1.. = message.meta().missed() {
-        status!("missed {missed} messages; see the gateway's dead letters");
     }
     if args.with_topic {
         let line = topic_line(message.topic().unwrap_or_default(), message.payload());

@@ -12,6 +12,9 @@ use crate::text::Escaped;
 /// Exit code for a usage error, the same as clap's.
 pub(crate) const USAGE: u8 = 2;
 
+/// Marks a failed write to a pipe without a reader. It is reported as 1.
+const CLOSED_PIPE: u8 = u8::MAX;
+
 /// An error message with its exit code.
 #[derive(Debug)]
 pub(crate) struct CliError {
@@ -46,7 +49,16 @@ impl CliError {
 
     /// Creates an error for a failed write to stdout.
     pub(crate) fn stdout(error: std::io::Error) -> Self {
-        Self::io("write to stdout", error)
+        let is_closed = error.kind() == std::io::ErrorKind::BrokenPipe;
+        Self {
+            code: if is_closed { CLOSED_PIPE } else { 1 },
+            message: format!("cannot write to stdout: {error}"),
+        }
+    }
+
+    /// Returns whether stdout is a pipe whose reader has ended.
+    pub(crate) const fn is_closed_pipe(&self) -> bool {
+        self.code == CLOSED_PIPE
     }
 
     /// Creates an error for a failed operation on a local file.
@@ -139,7 +151,7 @@ impl CliError {
 
     /// Returns the exit code.
     pub(crate) fn code(&self) -> u8 {
-        self.code
+        if self.is_closed_pipe() { 1 } else { self.code }
     }
 }
 

@@ -7,6 +7,7 @@ mod body;
 mod client;
 mod consume;
 mod dish;
+mod exec;
 mod exit;
 mod framing;
 mod keygen;
@@ -49,11 +50,18 @@ fn main() -> ExitCode {
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
+        // The program at the end of the pipe, such as `head`, wants no more messages.
+        Err(failure) if failure.is_closed_pipe() && is_lossy(&args.command) => ExitCode::SUCCESS,
         Err(failure) => {
             status!("weida: {failure}");
             ExitCode::from(failure.code())
         }
     }
+}
+
+/// Returns whether the command prints messages that it would miss anyway after it has ended.
+const fn is_lossy(command: &Command) -> bool {
+    matches!(command, Command::Sub(_) | Command::Dish(_))
 }
 
 fn run(command: &Command) -> Result<(), CliError> {

@@ -396,6 +396,23 @@ async fn serve_pub_can_wait_for_its_subscribers() {
     assert_eq!(output.stdout, b"first\n", "{}", stderr(&output));
 }
 
+#[tokio::test]
+async fn sub_ends_quietly_when_its_pipe_is_closed() {
+    let mut lines = tempfile::tempfile().unwrap();
+    lines.write_all(b"a.b first\n").unwrap();
+    std::io::Seek::rewind(&mut lines).unwrap();
+    let arguments = ["--pub", "--wait-subscribers", "1"];
+    let server = ServerProcess::start_with(&arguments, "/md", lines.into()).await;
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let child = weida(&["sub", &server.address]).stdout(writer).spawn();
+    let output = with_timeout(child.unwrap().wait_with_output())
+        .await
+        .unwrap();
+    assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
+    assert!(!stderr(&output).contains("stdout"), "{}", stderr(&output));
+}
+
 /// The expected bytes are the output of the released command, 0.1.0-alpha.11.
 #[tokio::test]
 async fn length_framing_writes_an_8_byte_big_endian_prefix() {
