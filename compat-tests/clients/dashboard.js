@@ -179,6 +179,10 @@ async function main() {
   await page.getByRole("link", { name: "Sessions" }).click();
   await page.locator("tr", { hasText: "peer:sha256:" }).getByRole("link").first().click();
   await page.getByRole("region", { name: "Subscriptions" }).getByText("/readings").waitFor();
+  await page.getByRole("link", { name: "Sessions" }).first().click();
+  const sorted = page.waitForResponse((response) => response.url().includes("sort=messages"));
+  await page.getByRole("button", { name: "Sort by messages" }).click();
+  assert.equal((await sorted).status(), 200);
   await page.keyboard.press("5");
   await page.locator("tr", { hasText: "secret/#" }).filter({ hasText: "press-7" }).waitFor();
   passed("sessions, subscriptions and rejections are listed");
@@ -271,7 +275,7 @@ async function main() {
   const demoPage = await browser.newPage();
   demoPage.setDefaultTimeout(TIMEOUT_MS);
   await demoPage.goto(demo);
-  const path = demoPage.locator('[data-node="path:/plant"]', { hasText: /2 writers.*2 readers.*1 peer/ });
+  const path = demoPage.locator('[data-node="path:/plant"]', { hasText: /3 writers.*2 readers.*2 peers/ });
   await path.waitFor();
   const star = [demoPage.locator("[data-route=amqp-to-weida]"), path, demoPage.locator("[data-route=plant-to-zmq]")];
   const columns = await Promise.all(star.map(left));

@@ -551,6 +551,12 @@ impl RouteHandle {
         self.shared.taps.open(selector, budget)
     }
 
+    /// Opens one tap on all of `routes`.
+    pub(crate) fn tap_all(routes: &[Arc<Self>], selector: Selector, budget: u32) -> Tap {
+        let taps = routes.iter().map(|route| Arc::clone(&route.shared.taps));
+        RouteTaps::open_all(taps.collect(), selector, budget)
+    }
+
     /// Returns the route's storage, unless the process has no store.
     pub(crate) fn storage(&self) -> Option<&RouteStorage> {
         self.shared.storage.as_deref()

@@ -75,7 +75,8 @@ pub use self::reloads::Reloads;
 pub use self::retirement::{Retirement, RetirementProgress};
 pub use self::spec::{
     ComponentSpec, EndContext, EndScope, GatewaySettings, HeaderChanges, Instance,
-    ListenerAddresses, LossPolicy, RETURN_SUFFIX, Role, RoleKind, RouteEndSpec, RouteSpec,
+    ListenerAddresses, LossPolicy, PEER_WRITER_PREFIX, RETURN_SUFFIX, Role, RoleKind, RouteEndSpec,
+    RouteSpec,
 };
 pub use self::stats::{DeliveryReports, LoopKind, RouteStats, TopicSampler};
 #[cfg(feature = "cluster")]

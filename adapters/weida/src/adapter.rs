@@ -277,6 +277,8 @@ pub(crate) struct BoundEnd<'a> {
     sends_requests: bool,
     /// The source's pattern, `Queue` for a queue or its subscriptions, or `None` for a publisher.
     pub(crate) pattern: Option<SourcePattern>,
+    /// Whether the route is the one that writes what peers push to a published path.
+    is_peer_writer: bool,
     section: &'a Section,
 }
 
@@ -292,6 +294,7 @@ pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
                 path,
                 sends_requests: sink.config.pattern() == SinkPattern::Request,
                 pattern: sink.config.is_queue().then_some(SourcePattern::Queue),
+                is_peer_writer: sink.spec.is_peer_writer(),
                 section: &sink.section,
             })
         });
@@ -305,6 +308,7 @@ pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
             path: path.to_owned(),
             sends_requests: false,
             pattern: source.config.pattern,
+            is_peer_writer: source.spec.is_peer_writer(),
             section: &source.section,
         })
     });
@@ -353,7 +357,9 @@ fn check_queues(spec: &Spec, out: &mut Diagnostics) {
 
 /// Checks that routes share a path only if all of them publish at it, or fill a queue there.
 fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
-    let ends = bound_ends(spec);
+    let mut ends = bound_ends(spec);
+    // That route exists only beside another publisher, which has any error.
+    ends.retain(|end| !end.is_peer_writer);
     for (index, end) in ends.iter().enumerate() {
         let path = end.path.as_str();
         let mut listeners = spec.instances.iter();

@@ -16,7 +16,7 @@
 //! | from: subscribe, queue | path | gives the route what other routes write there |
 //! | from: queue | URL | connects, and consumes |
 //! | from: subscribe | URL | connects; routes with the same URL share the connection |
-//! | from: pull, reply | path | binds the path on every weida listener |
+//! | from: pull, reply | path | binds the path on every weida listener; a puller may share it with a publisher |
 //!
 //! A *plain* peer gets one transfer per message. Another gateway gets a *link*: one connection,
 //! with one compressed stream per route.

@@ -57,6 +57,8 @@ struct Namespace {
     acl: ListenerAcl,
     access: Arc<ListenerAccess>,
     endpoints: Mutex<HashMap<String, Endpoint>>,
+    /// The path of a publisher may also have a puller in `endpoints`.
+    publishers: Mutex<HashMap<String, BoundPublisher>>,
     /// The paths at which routes publish.
     publish_paths: Arc<ArcSwap<Vec<String>>>,
 
@@ -66,10 +68,14 @@ struct Namespace {
     removed: CancellationToken,
 }
 
+struct BoundPublisher {
+    publisher: Weak<Publisher>,
+    /// The counters in which its rejections are recorded: those of the first route that uses it.
+    stats: Arc<RouteStats>,
+}
+
+/// An endpoint that receives from peers.
 enum Endpoint {
-    /// A publisher, and the counters in which its rejections are recorded: those of the first route
-    /// that uses it.
-    Publisher(Weak<Publisher>, Arc<RouteStats>),
     /// A puller, inside the state that its sources share.
     Puller(Weak<dyn Any + Send + Sync>),
     Replier(Weak<Replier>),
@@ -198,6 +204,7 @@ impl Listener {
                 acl,
                 access,
                 endpoints: Mutex::default(),
+                publishers: Mutex::default(),
                 publish_paths: Arc::default(),
 
                 query_path: Mutex::new(query_path),
@@ -326,11 +333,9 @@ impl Listener {
         if !namespace.acl.set_rules(rules, peers) {
             return;
         }
-        for endpoint in namespace.endpoints.lock().values() {
-            if let Endpoint::Publisher(publisher, stats) = endpoint
-                && let Some(publisher) = publisher.upgrade()
-            {
-                self.enforce_acl(&publisher, stats);
+        for bound in namespace.publishers.lock().values() {
+            if let Some(publisher) = bound.publisher.upgrade() {
+                self.enforce_acl(&publisher, &bound.stats);
             }
         }
     }
@@ -373,7 +378,8 @@ impl Listener {
         Some((replier, self.namespace.removed.clone()))
     }
 
-    /// Checks that the `path` of a route is not bound by an endpoint with another pattern.
+    /// Checks that the `path` of a route is not bound by an endpoint with another pattern. Only a
+    /// puller and a publisher, whose `pattern` is `None`, can share a path.
     pub(crate) fn check_path(
         &self,
         route: &RouteId,
@@ -382,7 +388,11 @@ impl Listener {
     ) -> Result<(), ComponentError> {
         let endpoints = self.namespace.endpoints.lock();
         let bound = endpoints.get(path).filter(|endpoint| endpoint.is_bound());
-        if bound.is_none_or(|endpoint| endpoint.pattern() == pattern) {
+        let current = match bound {
+            Some(endpoint) => Some(endpoint.pattern()),
+            None => self.bound_publisher(path).map(|_| SourcePattern::Pull),
+        };
+        if current.is_none_or(|current| current == pattern.unwrap_or(SourcePattern::Pull)) {
             return Ok(());
         }
         let message = format!("{path} is still bound with another pattern");
@@ -391,17 +401,25 @@ impl Listener {
             .with_key(format!("route.{route}")))
     }
 
+    fn bound_publisher(&self, path: &str) -> Option<Arc<Publisher>> {
+        let publishers = self.namespace.publishers.lock();
+        publishers.get(path)?.publisher.upgrade()
+    }
+
     pub(crate) fn publisher(&self, path: &str, stats: &Arc<RouteStats>) -> Option<Arc<Publisher>> {
-        let mut endpoints = self.endpoints();
-        if let Some(Endpoint::Publisher(publisher, _)) = endpoints.get(path)
-            && let Some(publisher) = publisher.upgrade()
-        {
+        if let Some(publisher) = self.bound_publisher(path) {
             return Some(publisher);
         }
-        let publisher = Arc::new(self.ok_or_log(path, self.namespace.paths.publisher(path))?);
+        let publisher = self.namespace.paths.shared_publisher(path);
+        let publisher = Arc::new(self.ok_or_log(path, publisher)?);
         self.enforce_acl(&publisher, stats);
-        let endpoint = Endpoint::Publisher(Arc::downgrade(&publisher), Arc::clone(stats));
-        endpoints.insert(path.to_owned(), endpoint);
+        let bound = BoundPublisher {
+            publisher: Arc::downgrade(&publisher),
+            stats: Arc::clone(stats),
+        };
+        let mut publishers = self.namespace.publishers.lock();
+        publishers.retain(|_, bound| bound.publisher.strong_count() > 0);
+        publishers.insert(path.to_owned(), bound);
         Some(publisher)
     }
 
@@ -472,19 +490,17 @@ impl Listener {
 impl Endpoint {
     fn is_bound(&self) -> bool {
         match self {
-            Self::Publisher(publisher, _) => publisher.strong_count() > 0,
             Self::Puller(puller) => puller.strong_count() > 0,
             Self::Replier(replier) => replier.strong_count() > 0,
             Self::Queue(acceptor) => acceptor.strong_count() > 0,
         }
     }
 
-    const fn pattern(&self) -> Option<SourcePattern> {
+    const fn pattern(&self) -> SourcePattern {
         match self {
-            Self::Publisher(..) => None,
-            Self::Puller(_) => Some(SourcePattern::Pull),
-            Self::Replier(_) => Some(SourcePattern::Reply),
-            Self::Queue(_) => Some(SourcePattern::Queue),
+            Self::Puller(_) => SourcePattern::Pull,
+            Self::Replier(_) => SourcePattern::Reply,
+            Self::Queue(_) => SourcePattern::Queue,
         }
     }
 }

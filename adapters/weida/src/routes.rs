@@ -57,6 +57,8 @@ pub(crate) struct RouteChanges {
     sources: Vec<(Arc<WeidaRoute>, SourceConfig)>,
     sinks: Vec<(Arc<WeidaRoute>, SinkConfig, SinkHandle)>,
     publish_paths: Vec<String>,
+    /// Those among them to which peers may push.
+    shared_paths: HashSet<String>,
     /// The paths at which a route publishes without compression.
     uncompressed: HashSet<String>,
     peers: Vec<NamedPeer>,
@@ -91,6 +93,9 @@ impl RouteChanges {
             let route = WeidaRoute::new(&sink.spec, cx)?;
             if sink.config.pattern() == SinkPattern::Publish {
                 changes.publish_paths.push(sink.config.weida.clone());
+                if sink.spec.is_peer_writer() {
+                    changes.shared_paths.insert(sink.config.weida.clone());
+                }
                 if !sink.config.compresses() {
                     changes.uncompressed.insert(sink.config.weida.clone());
                 }
@@ -106,6 +111,11 @@ impl RouteChanges {
     /// Returns the paths at which routes publish.
     pub(crate) fn publish_paths(&self) -> &[String] {
         &self.publish_paths
+    }
+
+    /// Returns the paths at which both routes and peers publish.
+    pub(crate) const fn shared_paths(&self) -> &HashSet<String> {
+        &self.shared_paths
     }
 }
 
@@ -154,6 +164,7 @@ impl ActiveRoutes {
             sources,
             sinks,
             publish_paths,
+            shared_paths: _,
             uncompressed,
             peers,
             sites,
@@ -419,11 +430,16 @@ impl ActiveRoutes {
             );
         }
         for (path, subscribers) in &self.subscribers {
+            let peer_writer = match paths.remove(path) {
+                Some(Service::Route(route)) => Some(route),
+                _ => None,
+            };
             paths.insert(
                 path.clone(),
                 Service::Publisher {
                     subscribers: Arc::clone(subscribers),
                     compress: !uncompressed.contains(path),
+                    peer_writer,
                 },
             );
         }

@@ -1,7 +1,7 @@
 //! `quickstart --demo`: built-in clients that keep messages moving through the running gateway.
 //!
-//! The demo is a star: MQTT and AMQP 1.0 clients write to one path, and a ZeroMQ subscriber, an MQTT
-//! subscriber and a weida peer each read all of it.
+//! The demo is a star: an MQTT client, an AMQP 1.0 client and a weida program write to one path, and
+//! a ZeroMQ subscriber, an MQTT subscriber and a weida peer each read all of it.
 //!
 //! A flow is one topic on its way from a sender to a receiver. Both are ordinary network clients, and
 //! both reconnect when they are disconnected. A flow fails when its receiver gets nothing on that
@@ -39,6 +39,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 const PAYLOAD: &str = "21.5";
+/// The route that takes what programs push to the demo's path.
+const PEER_WRITER: &str = "peers@plant";
 
 /// The addresses that clients connect to.
 #[derive(Debug, Clone)]
@@ -141,6 +143,18 @@ impl Demo {
                 Receiver::Mqtt(mqtt, "valves/#"),
             ),
         ];
+        // An edited file may lack the ACL rule from which this route follows.
+        if find_route(&state, PEER_WRITER).is_some() {
+            let url = format!("{weida}{}", endpoints.path);
+            let sender = Sender::Weida(url.clone());
+            flows.push(flow(
+                &[PEER_WRITER],
+                sender,
+                "plant.demo.plan",
+                200,
+                Receiver::Weida(url),
+            ));
+        }
         flows.extend(endpoints.nats.map(|server| {
             let receiver = Receiver::Nats(server, "demo.from-mqtt");
             let sender = Sender::Mqtt(mqtt);

@@ -170,7 +170,7 @@ fn evaluate(config: &Config, name: &str, message: Value, is_exact: bool) -> Resu
     let message = TestMessage::deserialize(message);
     let mut message = message.map_err(|error| Problem::malformed(error.to_string()))?;
     message.is_exact = is_exact;
-    Ok(json!(message.run(route)?))
+    Ok(json!(message.run(route, &config.routes)?))
 }
 
 fn run_file(config: &Config, file: &Path) -> Result<Exit, Exit> {

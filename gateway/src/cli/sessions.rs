@@ -1,5 +1,7 @@
 //! `sessions`: lists and ends the client sessions of a running gateway.
 
+use std::cmp::Reverse;
+
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 use weida_net::percent_encode;
@@ -24,6 +26,9 @@ struct ListArgs {
     /// List only the sessions on this listener.
     #[arg(long, value_name = "NAME")]
     listener: Option<String>,
+    /// List the clients that have sent the most first.
+    #[arg(long, value_name = "BY")]
+    sort: Option<Order>,
     /// Output format.
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     format: Format,
@@ -36,6 +41,12 @@ struct ListArgs {
 enum Format {
     Text,
     Json,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Order {
+    Messages,
+    Bytes,
 }
 
 #[derive(Debug, Subcommand)]
@@ -93,7 +104,15 @@ fn list(client: &AdminClient, arguments: &ListArgs) -> Result<Exit, Exit> {
         client.json(Method::Get, &format!("/api/v1/listeners/{listener}"))?;
         filter = format!("&listener={listener}");
     }
-    let sessions = client.all_pages("/api/v1/sessions", &filter)?;
+    let mut sessions = client.all_pages("/api/v1/sessions", &filter)?;
+    // The gateway's own order would change between pages.
+    if let Some(order) = arguments.sort {
+        let field = match order {
+            Order::Messages => "sent_messages",
+            Order::Bytes => "sent_bytes",
+        };
+        sessions.sort_by_cached_key(|session| Reverse(session[field].as_u64()));
+    }
     Ok(if arguments.json || arguments.format == Format::Json {
         terminal::out(json!({ "schema": 1, "sessions": sessions }))
     } else {
@@ -112,7 +131,7 @@ fn end(client: &AdminClient, number: u64, purge: bool) -> Result<Exit, Exit> {
     }))
 }
 
-const HEADER: [&str; 8] = [
+const HEADER: [&str; 10] = [
     "NUMBER",
     "LISTENER",
     "CLIENT ID",
@@ -121,9 +140,11 @@ const HEADER: [&str; 8] = [
     "ONLINE",
     "SUBS",
     "QUEUED",
+    "SENT",
+    "BYTES",
 ];
 
-fn row(session: &Value) -> [String; 8] {
+fn row(session: &Value) -> [String; 10] {
     let connected = match (
         session["connected"] == true,
         session["for_seconds"].as_u64(),
@@ -141,5 +162,7 @@ fn row(session: &Value) -> [String; 8] {
         connected,
         session["filters"].to_string(),
         session["queued"].to_string(),
+        session["sent_messages"].to_string(),
+        session["sent_bytes"].to_string(),
     ]
 }

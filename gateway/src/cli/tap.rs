@@ -1,4 +1,4 @@
-//! `tap`: prints the messages that pass through a route of a running gateway.
+//! `tap`: prints the messages that pass through a route or a path of a running gateway.
 
 use std::io::Write as _;
 use std::ops::ControlFlow;
@@ -14,9 +14,9 @@ use super::{Exit, GlobalArgs, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Route name.
+    /// Route name, or a weida path such as /plant.
     route: String,
-    /// Show only messages whose topic matches this filter, in the syntax of the route's source.
+    /// Show only messages whose topic matches this filter, in the syntax of the route's source or of the path.
     #[arg(long, value_name = "FILTER")]
     topic: Option<String>,
     /// Show at most this many messages per second, up to 100. The others are skipped.

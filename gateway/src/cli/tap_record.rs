@@ -26,8 +26,9 @@ pub(super) fn describe(record: &Value) -> String {
     ];
     let mut lines = vec![parts.into_iter().flatten().collect::<String>()];
     let client_id = text("client_id").map(|id| format!("client ID \"{id}\""));
+    let writer = text("writer").map(|name| format!("route {name}"));
     let broker = text("broker").map(|name| format!("broker {name}"));
-    let sender: Vec<_> = [text("principal"), client_id, broker]
+    let sender: Vec<_> = [writer, text("principal"), client_id, broker]
         .into_iter()
         .flatten()
         .collect();
@@ -40,7 +41,8 @@ pub(super) fn describe(record: &Value) -> String {
     lines.join("\n")
 }
 
-/// Describes the result of a route test in the form of [`describe`], followed by each part.
+/// Describes the result of a route test in the form of [`describe`], followed by each part and by
+/// each reader of its path.
 pub(super) fn describe_test(result: &Value) -> String {
     let text = |value: &Value| escape(value.as_str().unwrap_or_default());
     let parts = as_array(&result["parts"]);
@@ -59,6 +61,11 @@ pub(super) fn describe_test(result: &Value) -> String {
     lines.extend(labeled("key", result["ordering_key"].as_str().map(escape)));
     for (number, part) in (1..).zip(parts) {
         lines.push(format!("#{number} {}", describe_test(part)));
+    }
+    for reader in as_array(&result["readers"]) {
+        let name = text(&reader["route"]);
+        let nested = describe_test(reader).replace('\n', "\n  ");
+        lines.push(format!("  reader {name}: {nested}"));
     }
     lines.join("\n")
 }

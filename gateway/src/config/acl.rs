@@ -98,7 +98,10 @@ pub(super) fn read(
     if out.error_count() > errors {
         return rules;
     }
-    overlap::check(&rules, out);
+    let written = routes
+        .iter()
+        .flat_map(|route| ["to.weida", "reply.to.weida"].map(|end| route.text(end)));
+    overlap::check(&rules, &written.flatten().collect(), out);
     for AnyInstance { name, section, .. } in listeners {
         if !rules.iter().any(|rule| rule.applies_to(name)) {
             report!(out, warning "W012" at section.location(),

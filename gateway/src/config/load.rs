@@ -289,19 +289,21 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
 
     let (mut instances, names) = instances::read(&root, &input.adapters, &settings, out);
     limits::apply_session_limits(&mut instances, &settings.limits, out);
+    // Its errors are reported below.
+    let rules = acl::read(
+        &root,
+        &instances,
+        &input.adapters,
+        &mut Diagnostics::default(),
+    );
     let scope = route::RouteScope {
         root: &root,
         adapters: &input.adapters,
         instances: &instances,
         listeners: &route::listener_addresses(&instances),
         settings: &settings,
-        // Its errors are reported below.
-        acl: &acl::read(
-            &root,
-            &instances,
-            &input.adapters,
-            &mut Diagnostics::default(),
-        ),
+        acl: &rules,
+        peers: &route::path_access(&instances, &rules, &settings),
         data_dir: &gateway.data_dir,
     };
     let (routes, disabled_routes) = route::load(scope, out);

@@ -21,6 +21,7 @@ pub(crate) mod graph;
 mod guarantee;
 mod otherwise;
 mod paths;
+mod peer_writers;
 mod plan;
 mod read;
 mod readers;
@@ -37,7 +38,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_engine::access::acl::AclRule;
+use weida_engine::access::acl::{AclRule, PathAccess};
 use weida_engine::adapter::{
     AnyAdapter, AnyEnd, AnyInstance, DeadLetterOverflow, EndScope, Flow, GatewaySettings,
     ListenerAddresses, OwnPath, RouteEnd, RouteSpec, SinkCaps, SourceCaps,
@@ -72,6 +73,8 @@ pub(super) struct RouteScope<'a> {
     pub(super) listeners: &'a [ListenerAddresses],
     pub(super) settings: &'a GatewaySettings,
     pub(super) acl: &'a [AclRule],
+    /// What that ACL lets weida peers do.
+    pub(super) peers: &'a PathAccess,
     pub(super) data_dir: &'a Path,
 }
 
@@ -102,8 +105,21 @@ pub(super) fn listener_addresses(instances: &[AnyInstance]) -> Vec<ListenerAddre
     addresses.collect()
 }
 
+/// Returns what `acl` lets peers do at the weida listeners among `instances`.
+pub(super) fn path_access(
+    instances: &[AnyInstance],
+    acl: &[AclRule],
+    settings: &GatewaySettings,
+) -> PathAccess {
+    let listeners = instances
+        .iter()
+        .filter(|instance| instance.adapter.end_key.is_some())
+        .map(|listener| (&*listener.name, &listener.caps.principals[..]));
+    PathAccess::new(listeners, acl, &settings.peers)
+}
+
 /// Reads and checks all routes, and returns the enabled and the disabled ones in file order.
-/// Routes that the gateway adds, for an opposite direction or for dead letters, come last.
+/// Routes that the gateway adds, for peers, an opposite direction or dead letters, come last.
 pub(super) fn load(
     scope: RouteScope<'_>,
     out: &mut Diagnostics,

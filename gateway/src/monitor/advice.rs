@@ -49,7 +49,7 @@ const KEYS: [AdvisedKey; 7] = [
 ];
 
 fn has_table(route: &RouteConfig) -> bool {
-    route.dead_letter_origin().is_none() && route.replies_of().is_none()
+    route.dead_letter_origin().is_none() && route.replies_of().is_none() && !route.is_peer_writer()
 }
 
 fn can_spill(route: &RouteConfig) -> bool {

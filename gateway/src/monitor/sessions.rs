@@ -50,6 +50,10 @@ pub struct SessionInfo {
     pub queued: u64,
     /// Size of those messages in bytes.
     pub queued_bytes: u64,
+    /// Messages that the client has sent in this session, since the gateway started.
+    pub sent_messages: u64,
+    /// Size of those messages in bytes. Some protocols include their headers.
+    pub sent_bytes: u64,
 }
 
 impl SessionInfo {
@@ -70,6 +74,8 @@ impl SessionInfo {
             filters: session.load.filters as u64,
             queued: session.load.queued as u64,
             queued_bytes: session.load.queued_bytes as u64,
+            sent_messages: session.sent.messages,
+            sent_bytes: session.sent.bytes,
         }
     }
 }
@@ -89,6 +95,7 @@ fn registered_session(number: u64, client: &dyn Client) -> ClientSession {
         connected: true,
         ages: Some(client.activity().ages(Instant::now())),
         load: client.load(),
+        sent: client.sent(),
     }
 }
 

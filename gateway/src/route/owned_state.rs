@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-use weida_engine::adapter::RETURN_SUFFIX;
+use weida_engine::adapter::{PEER_WRITER_PREFIX, RETURN_SUFFIX};
 
 use crate::config::{DEAD_LETTER_SUFFIX, REPLY_SUFFIX};
 use crate::hints;
@@ -37,6 +37,11 @@ impl OwnedState {
             return "configure the queue again".to_owned();
         }
         let id = &self.route;
+        if id.starts_with(PEER_WRITER_PREFIX) {
+            return "let a route write to its path again, and name the path in the `publish` of \
+                    an ACL rule"
+                .to_owned();
+        }
         let mut advice = format!("add `id = {id:?}` to its route");
         for suffix in [DEAD_LETTER_SUFFIX, REPLY_SUFFIX, RETURN_SUFFIX] {
             if let Some(origin) = id.strip_suffix(suffix) {

@@ -1,4 +1,4 @@
-//! Lets an operator watch the messages of a route.
+//! Lets an operator watch the messages of a route, or those that the writers of a path put there.
 //!
 //! The route attaches a [`Span`] to each message that a [`Tap`] samples. The span copies the start
 //! of the message and reports each step over a bounded channel, without waiting. The tap assembles
@@ -19,7 +19,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use weida_engine::engine::{Span, SpanEvent};
-use weida_engine::{Envelope, MessageId, Outcome, Reason};
+use weida_engine::{Envelope, MessageId, Outcome, Reason, Topic, WEIDA};
 
 use self::record::Ending;
 pub(crate) use self::record::{MessageSample, TapOutcome, TapRecord, shown_header};
@@ -38,6 +38,8 @@ pub(crate) enum Selector {
     /// the filter is a prefix.
     Topic(String),
     Message(MessageId),
+    /// Those that pass the route's rules, and whose topic at its path matches this weida filter.
+    AtPath(String),
 }
 
 /// The open taps of one route.
@@ -70,6 +72,11 @@ enum Update {
 impl RouteTaps {
     /// Opens a tap that samples `budget` messages until it is [refilled](Tap::refill).
     pub(super) fn open(self: &Arc<Self>, selector: Selector, budget: u32) -> Tap {
+        Self::open_all(vec![Arc::clone(self)], selector, budget)
+    }
+
+    /// Like [`open`](Self::open), for several routes that share the budget.
+    pub(super) fn open_all(routes: Vec<Arc<Self>>, selector: Selector, budget: u32) -> Tap {
         let (sender, updates) = mpsc::channel(MAX_UPDATES);
         let sampler = Arc::new(Sampler {
             selector,
@@ -77,13 +84,15 @@ impl RouteTaps {
             selected: AtomicU64::new(0),
             updates: sender,
         });
-        self.samplers.rcu(|open| {
-            let all = open.iter().chain([&sampler]);
-            all.cloned().collect::<Vec<_>>()
-        });
-        self.count.fetch_add(1, Relaxed);
+        for taps in &routes {
+            taps.samplers.rcu(|open| {
+                let all = open.iter().chain([&sampler]);
+                all.cloned().collect::<Vec<_>>()
+            });
+            taps.count.fetch_add(1, Relaxed);
+        }
         Tap {
-            taps: Arc::clone(self),
+            routes,
             sampler,
             updates,
             unfinished: BTreeMap::new(),
@@ -112,20 +121,17 @@ impl RouteTaps {
         mut span: Option<Box<dyn Span>>,
     ) -> Option<Box<dyn Span>> {
         for sampler in self.samplers.load().iter() {
-            let Some(number) = sampler.admit(envelope) else {
-                continue;
-            };
-            let tap_span = TapSpan {
-                number,
-                destination: Arc::clone(destination),
-                updates: sampler.updates.clone(),
-                last_failure: None,
-                is_spooled: false,
-                has_ended: false,
-                inner: span.take(),
-            };
-            tap_span.send(|| Update::Received(Box::new(TapRecord::new(number, envelope))));
-            span = Some(Box::new(tap_span));
+            if matches!(sampler.selector, Selector::AtPath(_)) {
+                span = Some(Box::new(PathSpan {
+                    sampler: Arc::clone(sampler),
+                    destination: Arc::clone(destination),
+                    inner: span.take(),
+                }));
+            } else if let Some(number) = sampler.admit(envelope) {
+                let tap_span = TapSpan::new(number, destination, sampler, span.take());
+                tap_span.send(|| Update::Received(Box::new(TapRecord::new(number, envelope))));
+                span = Some(Box::new(tap_span));
+            }
         }
         span
     }
@@ -140,13 +146,69 @@ impl Sampler {
             Selector::Topic(prefix) if topic.syntax().wildcards() == [None; 2] => {
                 topic.as_str().starts_with(prefix)
             }
-            Selector::Topic(filter) => topic.syntax().matches(filter, topic.as_str()),
+            Selector::Topic(filter) | Selector::AtPath(filter) => {
+                topic.syntax().matches(filter, topic.as_str())
+            }
             Selector::Message(id) => envelope.id == *id,
         };
         let number = is_selected.then(|| self.selected.fetch_add(1, Relaxed) + 1)?;
         let spend = |budget: u32| budget.checked_sub(1);
         self.budget.fetch_update(Relaxed, Relaxed, spend).ok()?;
         Some(number)
+    }
+}
+
+/// Waits until a message has passed its writer's rules, because only then is its topic at the path
+/// known. If the tap samples it, a [`TapSpan`] takes over.
+#[derive(Debug)]
+struct PathSpan {
+    sampler: Arc<Sampler>,
+    destination: Arc<Destination>,
+    inner: Option<Box<dyn Span>>,
+}
+
+impl PathSpan {
+    fn sample(&mut self, envelope: &Envelope) {
+        let Destination { route, sink, .. } = &*self.destination;
+        let Ok(name) = route.destination_name(envelope, &sink.reserved) else {
+            return;
+        };
+        let at_path = Envelope {
+            topic: Topic::new(&WEIDA, name),
+            ..envelope.clone()
+        };
+        let Some(number) = self.sampler.admit(&at_path) else {
+            return;
+        };
+        let span = TapSpan::new(number, &self.destination, &self.sampler, self.inner.take());
+        span.send(|| {
+            let mut record = TapRecord::new(number, &at_path);
+            record.writer = Some(route.name.to_string());
+            Update::Received(Box::new(record))
+        });
+        self.inner = Some(Box::new(span));
+    }
+}
+
+impl Span for PathSpan {
+    fn record(&mut self, event: SpanEvent<'_>) {
+        let passed = match &event {
+            SpanEvent::Passed(envelope) => Some(*envelope),
+            SpanEvent::Failed(_) | SpanEvent::Spooled => None,
+        };
+        if let Some(inner) = &mut self.inner {
+            inner.record(event);
+        }
+        // The new span misses this event, so its record has no output that repeats the input.
+        if let Some(envelope) = passed {
+            self.sample(envelope);
+        }
+    }
+
+    fn end(self: Box<Self>, outcome: &Outcome, attempts: u32, sent_at: Option<Instant>) {
+        if let Some(inner) = self.inner {
+            inner.end(outcome, attempts, sent_at);
+        }
     }
 }
 
@@ -164,6 +226,23 @@ struct TapSpan {
 }
 
 impl TapSpan {
+    fn new(
+        number: u64,
+        destination: &Arc<Destination>,
+        sampler: &Sampler,
+        inner: Option<Box<dyn Span>>,
+    ) -> Self {
+        Self {
+            number,
+            destination: Arc::clone(destination),
+            updates: sampler.updates.clone(),
+            last_failure: None,
+            is_spooled: false,
+            has_ended: false,
+            inner,
+        }
+    }
+
     /// Sends an update, unless the tap is closed or behind.
     fn send(&self, update: impl FnOnce() -> Update) {
         if let Ok(permit) = self.updates.try_reserve() {
@@ -224,7 +303,7 @@ impl Drop for TapSpan {
 /// An open tap. Dropping it closes the tap.
 #[derive(Debug)]
 pub(crate) struct Tap {
-    taps: Arc<RouteTaps>,
+    routes: Vec<Arc<RouteTaps>>,
     sampler: Arc<Sampler>,
     updates: mpsc::Receiver<(u64, Update)>,
     unfinished: BTreeMap<u64, Unfinished>,
@@ -299,10 +378,12 @@ impl Tap {
 
 impl Drop for Tap {
     fn drop(&mut self) {
-        self.taps.count.fetch_sub(1, Relaxed);
-        self.taps.samplers.rcu(|open| {
-            let others = open.iter().filter(|one| !Arc::ptr_eq(one, &self.sampler));
-            others.cloned().collect::<Vec<_>>()
-        });
+        for taps in &self.routes {
+            taps.count.fetch_sub(1, Relaxed);
+            taps.samplers.rcu(|open| {
+                let others = open.iter().filter(|one| !Arc::ptr_eq(one, &self.sampler));
+                others.cloned().collect::<Vec<_>>()
+            });
+        }
     }
 }

@@ -53,6 +53,7 @@ async fn demo_sends_a_message_each_way_and_stops_cleanly() {
             ("plant/demo/speed", "plant.demo.speed", "21.5"),
             ("plant.demo.load", "copy/plant/demo/load", "21.5"),
             ("valves.7.set", "valves/7/set", "21.5"),
+            ("plant.demo.plan", "plant.demo.plan", "21.5"),
         ]
     );
 
@@ -254,7 +255,7 @@ async fn failing_log_output_does_not_stop_the_gateway() {
     let arguments = quickstart(folder.path(), &["--json", "--demo", "--log", "trace"]);
     let mut gateway = Quickstart::start_with(&full.arguments(arguments));
     let line = gateway.json().await;
-    assert_eq!(line["demo"].as_array().unwrap().len(), 4);
+    assert_eq!(line["demo"].as_array().unwrap().len(), 5);
     let admin = line["admin"].as_str().unwrap();
     assert_eq!(status(admin, "--ready").await, Some(0));
     assert_eq!(gateway.stop().await.code(), Some(0));

@@ -10,6 +10,7 @@ mod logs;
 mod operators;
 mod own_file;
 mod paths;
+mod peer_writers;
 mod polling;
 mod privacy;
 mod probe;

@@ -164,6 +164,16 @@ impl AcceptedConnection {
         self.0.quic.stats().udp_rx.datagrams
     }
 
+    /// Returns the number of messages and requests received on the connection, including refused ones.
+    pub fn messages_received(&self) -> u64 {
+        self.0.meter.messages()
+    }
+
+    /// Returns the bytes of headers and payloads that have been read from the connection.
+    pub fn bytes_received(&self) -> u64 {
+        self.0.meter.read_bytes()
+    }
+
     /// Gives the connection the configured [`Limits`], or restricts it again. QUIC cannot take
     /// credit back, so a restriction takes effect as the peer uses up its credit.
     ///

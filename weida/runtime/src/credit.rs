@@ -182,6 +182,7 @@ impl UnreadBytes {
 pub(crate) struct Meter {
     read_bytes: AtomicU64,
     streams: AtomicU64,
+    messages: AtomicU64,
     open_transfers: AtomicU64,
     /// The number of streams among which the application divides the receive window.
     shares: AtomicU64,
@@ -206,6 +207,18 @@ impl Meter {
     pub(crate) fn count_stream(&self) {
         self.streams.fetch_add(1, Relaxed);
         self.count_traffic(WAKE_BYTES_PER_STREAM);
+    }
+
+    pub(crate) fn count_message(&self) {
+        self.messages.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn messages(&self) -> u64 {
+        self.messages.load(Relaxed)
+    }
+
+    pub(crate) fn read_bytes(&self) -> u64 {
+        self.read_bytes.load(Relaxed)
     }
 
     pub(crate) fn open_transfer(&self) {

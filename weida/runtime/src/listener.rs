@@ -244,6 +244,18 @@ impl Listener {
         Publisher::register(Arc::clone(&self.runtime), &self.table, path)
     }
 
+    /// Like [`Listener::publisher`], but the path may also have a [puller](Listener::puller), which is
+    /// registered before or afterwards. The puller gets what peers push there; it is up to the
+    /// application to publish that.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Listener::replier`], except for a puller at the path.
+    pub fn shared_publisher(&self, path: &str) -> Result<Publisher> {
+        let registration = self.table.register_shared_publisher(path)?;
+        Publisher::with_registration(Arc::clone(&self.runtime), &self.table, registration)
+    }
+
     /// Registers the bound end of a pair at `path`.
     ///
     /// The first connection that sends to the path becomes the peer until it closes. Transfers from

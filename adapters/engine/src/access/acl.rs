@@ -12,6 +12,7 @@
 
 mod client;
 mod parsed;
+mod paths;
 mod pattern;
 mod permissions;
 mod rule;
@@ -21,6 +22,7 @@ mod tests;
 
 pub use self::client::AclClient;
 pub use parsed::ParsedAclRule;
+pub use paths::{PathAccess, PathGrants};
 pub use pattern::{AclPattern, ClientIdGlob, Coverage, Pattern, UNKNOWN, fill_variables};
 pub use permissions::{Access, AccessDenied, Permissions};
 pub use rule::{AclRule, OnExceed, PublishRate};

@@ -68,6 +68,9 @@ pub trait Client: Send + Sync + fmt::Debug {
     /// Returns the client's current subscription and message counts.
     fn load(&self) -> ClientLoad;
 
+    /// Returns what the client has sent.
+    fn sent(&self) -> Sent;
+
     /// Returns the client's subscriptions, in the protocol's syntax.
     fn subscriptions(&self) -> Vec<String> {
         Vec::new()
@@ -88,6 +91,39 @@ pub struct ClientLoad {
     pub queued: usize,
     /// The size of those messages in bytes.
     pub queued_bytes: usize,
+}
+
+/// The messages that a client has sent, whether or not a route took them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sent {
+    /// Their number.
+    pub messages: u64,
+    /// Their size in bytes.
+    pub bytes: u64,
+}
+
+/// A counter of the messages that one client sends.
+#[derive(Debug, Default)]
+pub struct SentCounter {
+    messages: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl SentCounter {
+    /// Counts a message of this size.
+    pub fn record(&self, bytes: usize) {
+        self.messages.fetch_add(1, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Returns the totals.
+    #[must_use]
+    pub fn get(&self) -> Sent {
+        Sent {
+            messages: self.messages.load(Ordering::Relaxed),
+            bytes: self.bytes.load(Ordering::Relaxed),
+        }
+    }
 }
 
 /// The times at which a client connected and last sent data.

@@ -344,4 +344,6 @@ pub struct ClientSession {
     pub ages: Option<(Duration, Duration)>,
     /// The client's subscription and message counts.
     pub load: crate::adapter::clients::ClientLoad,
+    /// What the client has sent in this session.
+    pub sent: crate::adapter::clients::Sent,
 }

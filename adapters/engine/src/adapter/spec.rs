@@ -26,6 +26,10 @@ use crate::{AckOn, DeliveryClass, Level, Patience, Route, RouteId, Template, rep
 /// direction.
 pub const RETURN_SUFFIX: &str = ".return";
 
+/// The start of the name of the route that writes what peers push to a published path. No name in a
+/// file can contain `@`.
+pub const PEER_WRITER_PREFIX: &str = "peers@";
+
 /// The kind of table that configures an adapter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum RoleKind {
@@ -237,6 +241,12 @@ pub struct RouteSpec {
 }
 
 impl RouteSpec {
+    /// Returns whether the gateway has added the route to write what peers push to a published path.
+    #[must_use]
+    pub fn is_peer_writer(&self) -> bool {
+        self.route.name.as_str().starts_with(PEER_WRITER_PREFIX)
+    }
+
     /// Creates a route with the engine's default settings, for tests of adapters.
     #[must_use]
     pub fn new(route: Route, source: SourceCaps, sink: SinkCaps) -> Self {

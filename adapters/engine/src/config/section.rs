@@ -283,6 +283,29 @@ impl Section {
         section
     }
 
+    /// Returns a table at the same position that has only these texts, each under a dotted path.
+    #[must_use]
+    pub fn with_only(&self, texts: &[(&str, &str)]) -> Self {
+        fn insert(table: &mut Table, path: &str, text: &str, origin: &Origin) {
+            let Some((key, rest)) = path.split_once('.') else {
+                let value = Value::Text(text.to_owned());
+                return table.entries.push(Entry::new(path, value, origin));
+            };
+            if let Value::Table(inner) = &mut table.get_or_insert(key, origin).node.value {
+                insert(Arc::make_mut(inner), rest, text, origin);
+            }
+        }
+
+        let mut table = Table::default();
+        for (path, text) in texts {
+            insert(&mut table, path, text, &self.origin);
+        }
+        Self {
+            table: Arc::new(table),
+            ..self.clone()
+        }
+    }
+
     /// Reports error E045 for each of these keys that is set, because it has no effect on
     /// `subject`, such as "a source without acknowledgements".
     pub fn reject(&self, paths: &[&str], subject: &str, out: &mut Diagnostics) {

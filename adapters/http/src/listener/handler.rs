@@ -235,6 +235,7 @@ impl Connection {
         };
         let mut memory = BodyMemory::new(session.slot.account(), self.address.ip(), max_bytes);
         let mut payload = self.read_body(settings, body, &mut memory).await?;
+        session.client.sent.record(payload.len());
         if !verifiers().all(|verifier| verifier.verify(&head.headers, &payload)) {
             return Err(RequestError::Signature);
         }

@@ -15,7 +15,9 @@ use weida_engine::access::acl::{AclClient, Permissions};
 use weida_engine::access::auth::{
     ClientInfo, Identity, Login, LoginError, Registration, Revocation,
 };
-use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistration};
+use weida_engine::adapter::clients::{
+    Activity, Client, ClientLoad, ClientRegistration, Sent, SentCounter,
+};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{Principal, Reason, Rejection, SessionRef, remedy};
@@ -72,6 +74,7 @@ impl std::fmt::Debug for SessionGuards {
 pub(super) struct HttpClient {
     pub(super) reference: Arc<SessionRef>,
     activity: Activity,
+    pub(super) sent: SentCounter,
     revoked: CancellationToken,
 }
 
@@ -82,6 +85,10 @@ impl Client for HttpClient {
 
     fn activity(&self) -> &Activity {
         &self.activity
+    }
+
+    fn sent(&self) -> Sent {
+        self.sent.get()
     }
 
     fn load(&self) -> ClientLoad {
@@ -232,6 +239,7 @@ impl Connection {
                 address: Some(self.address.to_string()),
             }),
             activity: Activity::new(Instant::now()),
+            sent: SentCounter::default(),
             revoked: self.revoked.clone(),
         });
         let listed: Arc<HttpClient> = Arc::clone(&client);

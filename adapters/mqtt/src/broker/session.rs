@@ -40,6 +40,7 @@ use futures_util::task::AtomicWaker;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::Instant;
 use weida_engine::SessionKey;
+use weida_engine::adapter::clients::SentCounter;
 use weida_engine::metrics::LossCause;
 
 pub(crate) use absent::LongAbsence;
@@ -117,6 +118,8 @@ pub(crate) struct Session {
     charges: Mutex<Charges>,
     /// The most recent connection, which may have closed.
     last_connection: Mutex<LastConnection>,
+    /// What the client has published, over all connections of the session.
+    pub(crate) sent: SentCounter,
     /// Wakes the connection's driver.
     waker: AtomicWaker,
     /// Set when the ACL rules change. Every delivery is then authorized again.
@@ -168,6 +171,7 @@ impl Session {
             charges: Mutex::default(),
             persister,
             last_connection: Mutex::default(),
+            sent: SentCounter::default(),
             waker: AtomicWaker::new(),
             acl_changed: AtomicBool::new(false),
             persistent: AtomicBool::new(false),

@@ -1,26 +1,40 @@
-//! Checks that each path of the gateway has a writer and a reader, and that their patterns fit.
+//! Checks that each path of the gateway has a possible writer and a possible reader, and that their
+//! patterns fit.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use weida_core::validate_endpoint_path;
-use weida_engine::config::{Diagnostics, Section};
+use weida_engine::access::acl::{PathAccess, PathGrants};
+use weida_engine::access::auth::PrincipalKind;
+use weida_engine::adapter::{RETURN_SUFFIX, RouteEndSpec};
+use weida_engine::config::{Diagnostics, Section, nearest};
 use weida_engine::report;
 
 use super::Spec;
-use crate::config::{SinkPattern, is_inlet};
-use crate::peer_path;
+use crate::config::{SinkConfig, SinkPattern, SourceConfig, SourcePattern};
+use crate::peer_path::{self, PeerPath};
 
 const ADD_LISTENER: &str =
     "add a `[[listener]]` with a `name`, `protocol = \"weida\"` and `bind = \"127.0.0.1:7443\"`";
 
+/// The most warnings that suggest a similar path. Each compares its path with all others.
+const MAX_SUGGESTIONS: usize = 16;
+
 pub(super) fn check(spec: &Spec, out: &mut Diagnostics) {
-    check_readers(spec, out);
-    if spec.instances.is_empty() {
-        check_without_listener(spec, out);
+    let mut users = PathUsers::new(spec);
+    // The route for a path's peers exists only beside another writer, which has any warning.
+    for source in spec.sources.iter().filter(|end| !end.spec.is_peer_writer()) {
+        users.check_reader(source, out);
+        users.check_receiver(source, out);
+    }
+    for sink in spec.sinks.iter().filter(|end| !end.spec.is_peer_writer()) {
+        users.check_writer(sink, out);
     }
 }
 
 /// Returns the keys of `from` with which a route reads what other routes write to `path`.
 pub(super) fn reader_keys(spec: &Spec, path: &str) -> Option<&'static str> {
-    keys_for(writer_pattern(spec, path)?)
+    keys_for(*written_paths(spec).get(path)?)
 }
 
 const fn keys_for(writer: SinkPattern) -> Option<&'static str> {
@@ -32,29 +46,69 @@ const fn keys_for(writer: SinkPattern) -> Option<&'static str> {
     }
 }
 
-/// Returns the pattern of the first route that writes to `path`.
-fn writer_pattern(spec: &Spec, path: &str) -> Option<SinkPattern> {
-    // An invalid path has its own error.
-    validate_endpoint_path(path).ok()?;
-    let mut sinks = spec.sinks.iter().map(|sink| &sink.config);
-    let writer = sinks.find(|sink| {
-        let paths = peer_path::expand(&sink.weida, &spec.settings.peers);
-        paths.iter().any(|(written, _)| written == path)
-    });
-    writer.map(|sink| sink.pattern())
+/// Returns the paths that routes write to, each with the pattern of the first.
+fn written_paths(spec: &Spec) -> BTreeMap<String, SinkPattern> {
+    let mut written = BTreeMap::new();
+    for sink in &spec.sinks {
+        for (path, _) in peer_path::expand(&sink.config.weida, &spec.settings.peers) {
+            // An invalid path has its own error.
+            if validate_endpoint_path(&path).is_ok() {
+                written.entry(path).or_insert_with(|| sink.config.pattern());
+            }
+        }
+    }
+    written
 }
 
-fn check_readers(spec: &Spec, out: &mut Diagnostics) {
-    for source in &spec.sources {
+/// Returns whether the route of `source` puts what peers send to a path back into that path.
+fn feeds_own_path(source: &RouteEndSpec<SourceConfig>) -> bool {
+    let sink = &source.spec.sink;
+    source.config.pattern() == SourcePattern::Pull
+        && sink.own_path.is_some()
+        && sink.address.as_ref() == Some(&source.config.weida)
+}
+
+/// The routes and peers that can use each path.
+struct PathUsers<'a> {
+    spec: &'a Spec,
+    peers: PathAccess,
+    written: BTreeMap<String, SinkPattern>,
+    /// The paths and URLs from which routes take messages.
+    read: BTreeSet<&'a str>,
+    suggestions_left: usize,
+}
+
+impl<'a> PathUsers<'a> {
+    fn new(spec: &'a Spec) -> Self {
+        let listeners = spec.instances.iter().map(|listener| {
+            let kinds: &[PrincipalKind] = if listener.options.require_client_identity {
+                &[PrincipalKind::Peer]
+            } else {
+                &[PrincipalKind::Anonymous]
+            };
+            (&*listener.name, kinds)
+        });
+        let readers = spec.sources.iter().filter(|end| !feeds_own_path(end));
+        Self {
+            spec,
+            peers: PathAccess::new(listeners, &spec.acl, &spec.settings.peers),
+            written: written_paths(spec),
+            read: readers.map(|end| end.config.weida.as_str()).collect(),
+            suggestions_left: MAX_SUGGESTIONS,
+        }
+    }
+
+    /// Checks a source that reads what other routes write.
+    fn check_reader(&mut self, source: &RouteEndSpec<SourceConfig>, out: &mut Diagnostics) {
         let path = &source.config.weida;
         let Some(wanted) = source.config.writer_pattern() else {
-            continue;
+            return;
         };
         let location = source.section.value("weida");
-        match writer_pattern(spec, path) {
-            Some(pattern) if pattern == wanted => {}
+        match self.written.get(path) {
+            Some(pattern) if *pattern == wanted => {}
             Some(pattern) => {
-                let help = keys_for(pattern).map_or_else(
+                let help = keys_for(*pattern).map_or_else(
                     || "choose another path; requests need no path between routes".to_owned(),
                     |keys| format!("read it with only `{keys}`"),
                 );
@@ -69,48 +123,96 @@ fn check_readers(spec: &Spec, out: &mut Diagnostics) {
                     SinkPattern::Subscriptions => ", pattern = \"subscriptions\"",
                     SinkPattern::Publish | SinkPattern::Push | SinkPattern::Request => "",
                 };
+                let similar = self.suggest_written(path);
                 report!(out, warning "W031" at location,
                     "no route writes to {path}, so this route gets no messages";
-                    help: "add a route with `to = {{ weida = {path:?}{pattern} }}`; to receive \
-                           from peers, write only `from = {{ weida = {path:?} }}`");
+                    help: "{similar}add a route with `to = {{ weida = {path:?}{pattern} }}`; to \
+                           receive from peers, write only `from = {{ weida = {path:?} }}`");
             }
         }
     }
-}
 
-/// Reports the paths that only peers would use.
-fn check_without_listener(spec: &Spec, out: &mut Diagnostics) {
-    for source in &spec.sources {
+    /// Checks a source that receives only from peers.
+    fn check_receiver(&mut self, source: &RouteEndSpec<SourceConfig>, out: &mut Diagnostics) {
         let Some(path) = source.config.path() else {
-            continue;
+            return;
         };
         // A source that was meant to read other routes has its own error.
-        if reader_keys(spec, path).is_none() || is_inlet(spec, &source.spec.route.id) {
+        let writer = self.written.get(path).copied();
+        if writer.and_then(keys_for).is_some() && !feeds_own_path(source) {
+            return;
+        }
+        if self.spec.instances.is_empty() {
             report_missing_listener(path, &source.section, out);
+        } else if lacks_permission(&self.peers.publish, path) {
+            let similar = self.suggest_written(path);
+            report!(out, warning "W031" at source.section.value("weida"),
+                "no ACL rule lets a peer write to {path}, so this route gets no messages";
+                help: "{similar}add {path:?} to `publish` in an `[[acl]]` rule for peers");
         }
     }
-    for sink in &spec.sinks {
+
+    fn check_writer(&mut self, sink: &RouteEndSpec<SinkConfig>, out: &mut Diagnostics) {
         let Some(path) = sink.config.path() else {
-            continue;
+            return;
         };
-        if peer_path::PeerPath::parse(path).is_some() {
-            report_missing_listener(path, &sink.section, out);
-            continue;
+        let has_listener = !self.spec.instances.is_empty();
+        let is_per_peer = PeerPath::parse(path).is_some();
+        let reader_keys = keys_for(sink.config.pattern());
+        if !has_listener && (is_per_peer || reader_keys.is_none()) {
+            return report_missing_listener(path, &sink.section, out);
         }
-        let Some(keys) = keys_for(sink.config.pattern()) else {
-            report_missing_listener(path, &sink.section, out);
-            continue;
+        let is_unread =
+            |path: &str| !self.read.contains(path) && lacks_permission(&self.peers.subscribe, path);
+        let paths = peer_path::expand(path, &self.spec.settings.peers);
+        // A new hub has its paths for the sites before it has invited the first.
+        if paths.is_empty() || !paths.iter().all(|(path, _)| is_unread(path)) {
+            return;
+        }
+        let pattern = PeerPath::parse(path).map(|path| path.of(peer_path::OWN_NAME));
+        let pattern = pattern.as_deref().unwrap_or(path);
+        let (obstacle, for_peers) = if has_listener {
+            let help = format!("add {pattern:?} to `subscribe` in an `[[acl]]` rule for peers");
+            ("no ACL rule lets a peer", help)
+        } else {
+            ("there is no weida listener", ADD_LISTENER.to_owned())
         };
-        let is_read = spec
-            .sources
-            .iter()
-            .any(|source| source.config.weida == path);
-        if !is_read && validate_endpoint_path(path).is_ok() {
-            report!(out, warning "W031" at sink.section.value("weida"),
-                "nothing can read {path}: no route does, and there is no weida listener";
-                help: "add a route with `from = {{ weida = {path:?}, {keys} }}`, or {ADD_LISTENER}");
-        }
+        let for_routes = match reader_keys {
+            Some(keys) if !is_per_peer => {
+                format!("add a route with `from = {{ weida = {path:?}, {keys} }}`, or ")
+            }
+            Some(_) | None => String::new(),
+        };
+        let known = self.read.iter().copied();
+        let known = known.chain(self.peers.subscribe.named_paths());
+        let similar = suggest(&mut self.suggestions_left, path, known);
+        report!(out, warning "W031" at sink.section.value("weida"),
+            "nothing can read {path}: no route does, and {obstacle}";
+            help: "{similar}{for_routes}{for_peers}");
     }
+
+    fn suggest_written(&mut self, path: &str) -> String {
+        let known = self.written.keys().map(String::as_str);
+        let known = known.chain(self.peers.publish.named_paths());
+        suggest(&mut self.suggestions_left, path, known)
+    }
+}
+
+/// Returns whether `grants` lack `path`, unless another diagnostic covers that.
+fn lacks_permission(grants: &PathGrants, path: &str) -> bool {
+    !grants.allows(path) && validate_endpoint_path(path).is_ok() && !path.ends_with(RETURN_SUFFIX)
+}
+
+/// Returns the start of a help text that names the `known` path most similar to `path`, if any.
+fn suggest<'a>(left: &mut usize, path: &str, known: impl Iterator<Item = &'a str>) -> String {
+    let Some(rest) = left.checked_sub(1) else {
+        return String::new();
+    };
+    *left = rest;
+    let similar = nearest(path, known.filter(|other| *other != path));
+    similar.map_or_else(String::new, |similar| {
+        format!("did you mean `{similar}`? If not, ")
+    })
 }
 
 fn report_missing_listener(path: &str, section: &Section, out: &mut Diagnostics) {

@@ -300,6 +300,7 @@ impl LinkReceiver {
 
     fn push(&mut self, arrived: Arrived, target: &mut dyn Target, now: Instant) {
         let number = arrived.number;
+        self.stream.connection().count_message();
         let peer = self.stream.connection().peer();
         let mut envelope = match message::decode(&arrived.bytes.into(), peer, now) {
             // A request gets its error from the route. A message stays with its sender: as a dead

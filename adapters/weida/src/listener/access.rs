@@ -24,7 +24,7 @@ use weida_engine::access::auth::{
     Security,
 };
 use weida_engine::adapter::RouteStats;
-use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry};
+use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry, Sent};
 use weida_engine::config::Limits;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{BoxFuture, ComponentContext, Pressure, Principal, SessionRef};
@@ -341,6 +341,13 @@ impl Client for PeerClient {
             self.activity.touch(Instant::now());
         }
         &self.activity
+    }
+
+    fn sent(&self) -> Sent {
+        Sent {
+            messages: self.connection.messages_received(),
+            bytes: self.connection.bytes_received(),
+        }
     }
 
     fn load(&self) -> ClientLoad {

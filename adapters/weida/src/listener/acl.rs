@@ -1,6 +1,7 @@
 //! The ACL of a weida listener.
 //!
-//! A decision depends only on the peer's authenticated key and on the path. Topics play no part.
+//! A decision depends only on the peer's authenticated key and on the path. Topics play no part. To
+//! push to a path at which routes publish, a peer needs a rule that names the path.
 //!
 //! | Denied operation | Result for the peer |
 //! | --- | --- |
@@ -10,7 +11,7 @@
 //!
 //! A path at which the peer may do nothing is [hidden](crate::listener::access) instead.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,6 +39,8 @@ pub(crate) struct ListenerAcl(Arc<AclState>);
 struct AclState {
     listener: Arc<str>,
     rules: ArcSwap<PeerPermissions>,
+    /// The paths at which both routes and peers publish.
+    shared_paths: ArcSwap<HashSet<String>>,
     /// Counters of rejections, indexed by operation and then by cause.
     rejections: Vec<Vec<Counter>>,
     route_table: Arc<dyn RouteTable>,
@@ -149,6 +152,7 @@ impl ListenerAcl {
         Self(Arc::new(AclState {
             listener: Arc::clone(listener),
             rules: ArcSwap::default(),
+            shared_paths: ArcSwap::default(),
             rejections: RefusedOp::ALL.iter().map(counters).collect(),
             route_table,
             sites,
@@ -164,6 +168,11 @@ impl ListenerAcl {
     pub(crate) fn set_rules(&self, rules: &[AclRule], peers: &[NamedPeer]) -> bool {
         let rules = Arc::new(PeerPermissions::new(rules, peers, self.listener()));
         self.0.rules.swap(Arc::clone(&rules)) != rules
+    }
+
+    /// Sets the paths at which both routes and peers publish.
+    pub(crate) fn set_shared_paths(&self, paths: &HashSet<String>) {
+        self.0.shared_paths.store(Arc::new(paths.clone()));
     }
 
     /// Counts a rejected operation.
@@ -253,7 +262,12 @@ impl ListenerAcl {
         let rules = self.0.rules.load();
         rules.get(principal).is_some_and(|permissions| match op {
             RefusedOp::Connect => true,
-            RefusedOp::Publish => permissions.publish.allows(path),
+            RefusedOp::Publish => {
+                // A wildcard was not meant to let a peer pose as a source of the path's readers.
+                let is_named = || permissions.publish.allow.iter().any(|own| &*own.0 == path);
+                permissions.publish.allows(path)
+                    && (is_named() || !self.0.shared_paths.load().contains(path))
+            }
             RefusedOp::Subscribe => permissions.subscribe.allows(path),
         })
     }
@@ -496,6 +510,18 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn wildcard_does_not_let_a_peer_write_beside_routes() {
+        let named = format!("peer:{}", key(1));
+        let acl = acl(&[
+            ("peer:*", "publish = ['*']"),
+            (&named, "publish = ['/plant']"),
+        ]);
+        acl.set_shared_paths(&HashSet::from(["/plant".to_owned()]));
+        assert!(acl.can_publish(key(1), "/plant") && !acl.can_publish(key(2), "/plant"));
+        assert!(acl.can_publish(key(2), "/in"));
     }
 
     #[test]

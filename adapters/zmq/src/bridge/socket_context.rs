@@ -14,7 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_engine::access::auth::{Identity, LimitReached};
-use weida_engine::adapter::clients::{Activity, ClientRegistration};
+use weida_engine::adapter::clients::{Activity, ClientRegistration, SentCounter};
 use weida_engine::adapter::status::{BrokerState, ConnectionStatus};
 use weida_engine::adapter::{ComponentContext, IdConflicts, Incident};
 use weida_engine::config::Secret;
@@ -177,6 +177,7 @@ impl SocketContext {
                 sender.take_if(|(connection, _)| *connection != peer.connection);
                 let (_, session) =
                     sender.get_or_insert_with(|| (peer.connection, self.peer_session(peer)));
+                session.sent.record(message.frames.bytes());
                 handle(session, message.frames(), now);
             }
             count += 1;
@@ -305,6 +306,7 @@ impl SocketContext {
             }),
             routing_id,
             activity: Activity::new(Instant::now()),
+            sent: SentCounter::default(),
             disconnected: CancellationToken::new(),
             login,
             was_denied: AtomicBool::new(false),

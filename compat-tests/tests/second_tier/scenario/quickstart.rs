@@ -192,7 +192,7 @@ async fn demo_includes_nats_if_a_server_is_given() {
         .await
         .unwrap();
     let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
-    let demo = ["to", "arrived", "payload"].map(|key| &ready["demo"][4][key]);
+    let demo = ["to", "arrived", "payload"].map(|key| &ready["demo"][5][key]);
     assert_eq!(demo, ["NATS", "demo.from-mqtt", "21.5"], "{line}");
     let delivered = r#"weida_gateway_route_delivered_total{route="mqtt-to-nats"}"#;
     gateway.wait_for_metric(delivered, 5.0).await;

@@ -54,7 +54,7 @@ const VIEWS = [
             session: `sessions/${encode(name)}`,
             subscriptions: `sessions/${encode(name)}/subscriptions`,
           }
-        : { sessions: `sessions?search=${encode(selection.text.trim())}` },
+        : { sessions: `sessions?search=${encode(selection.text.trim())}${sessionOrder()}` },
     draw: (name) => (name ? sessionDetail() : sessions()),
   },
   {
@@ -243,6 +243,11 @@ function draw() {
     patchChildren(main, [isLocked(view) ? lockedView(view) : view.draw(name, width, unit)]);
     reportFailedReplays();
   });
+}
+
+/** The gateway sorts by traffic, so that the first part of a long list has the noisiest clients. */
+function sessionOrder() {
+  return ["messages", "bytes"].includes(selection.sort) ? `&sort=${selection.sort}` : "";
 }
 
 function loadLists() {
@@ -488,7 +493,10 @@ const ACTIONS = {
     // This also ends a tap, and removes everything that the token has shown.
     location.reload();
   },
-  select: (name, value) => void Object.assign(selection, { [name]: value, pages: {} }),
+  select(name, value) {
+    Object.assign(selection, { [name]: value, pages: {} });
+    if (name === "sort") loadLists();
+  },
   page: (label, page) => void (selection.pages[label] = Number(page)),
   async part(name, step) {
     await loadPart(name, step > 0);

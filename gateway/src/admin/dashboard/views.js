@@ -146,6 +146,8 @@ const SORTS = {
   client: (session) => session.unproved_id,
   principal: (session) => session.principal,
   queued: (session) => -session.queued,
+  messages: (session) => -session.sent_messages,
+  bytes: (session) => -session.sent_bytes,
 };
 
 const SESSION_COLUMNS = [
@@ -159,6 +161,7 @@ const SESSION_COLUMNS = [
       session.for_seconds !== null ? time(session.for_seconds) : session.connected ? "yes" : "no",
   ],
   ["Queued", (session) => `${count(session.queued)} · ${bytes(session.queued_bytes)}`],
+  ["Sent", (session) => `${count(session.sent_messages)} · ${bytes(session.sent_bytes)}`],
 ];
 
 const disconnectButton = (session) =>

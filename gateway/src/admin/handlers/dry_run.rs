@@ -1,5 +1,6 @@
-//! Shows how a route would handle a message, without sending it.
+//! Shows how a route would handle a message, and then the readers of its path, without sending it.
 
+use std::cell::Cell;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
@@ -12,7 +13,7 @@ use utoipa::ToSchema;
 use weida_engine::adapter::SourceCaps;
 use weida_engine::engine::DeadLetterTarget;
 use weida_engine::message::form::attach_query;
-use weida_engine::{Envelope, GatewayId, Outcome, Principal, SessionRef, Topic};
+use weida_engine::{Envelope, GatewayId, Outcome, Principal, SessionRef, Topic, WEIDA};
 use weida_expr::{Pipeline, Step};
 
 use crate::admin::MAX_BODY;
@@ -24,6 +25,9 @@ use crate::route::tap::MessageSample;
 
 /// Maximum payload size of a test message.
 const MAX_PAYLOAD: usize = 256 << 20;
+/// The most readers in one result, and the most paths that a message passes in a row.
+const MAX_READERS: usize = 10_000;
+const MAX_PATHS: usize = 16;
 
 /// A test message.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -55,6 +59,9 @@ pub(crate) struct TestMessage {
 /// How the route would handle the test message.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct TestResult {
+    /// Name of the route. Only for a reader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    route: Option<String>,
     /// `sent`, `no-match`, `filtered`, `refused`, `dead-lettered`, `dropped`.
     result: String,
     /// Why the message would not be sent.
@@ -83,6 +90,10 @@ pub(crate) struct TestResult {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(no_recursion)]
     parts: Vec<Self>,
+    /// The result of each route that reads the path to which the message is sent.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(no_recursion)]
+    readers: Vec<Self>,
 }
 
 /// One evaluated expression.
@@ -223,7 +234,12 @@ impl TestMessage {
         }
     }
 
-    pub(crate) fn run(mut self, config: &RouteConfig) -> Result<TestResult, Problem> {
+    /// Tests the route `config`. `all` has the routes that may read its path.
+    pub(crate) fn run(
+        mut self,
+        config: &RouteConfig,
+        all: &[RouteConfig],
+    ) -> Result<TestResult, Problem> {
         let payload = self.take_payload(config)?;
         let syntax = config.route.source_syntax;
         let (topic, query) = config.split_query(&self.topic);
@@ -256,6 +272,64 @@ impl TestMessage {
                 address: None,
             })
         });
+        let run = DryRun {
+            all,
+            now,
+            is_exact: self.is_exact,
+            readers_left: Cell::new(MAX_READERS),
+        };
+        run.route(config, envelope, 0)
+    }
+}
+
+/// The way of one test message through the routes.
+struct DryRun<'a> {
+    all: &'a [RouteConfig],
+    now: Instant,
+    is_exact: bool,
+    readers_left: Cell<usize>,
+}
+
+impl DryRun<'_> {
+    /// Gives a message that `writer` sends to each reader of its path.
+    fn readers(
+        &self,
+        writer: &RouteConfig,
+        envelope: &Envelope,
+        paths: usize,
+    ) -> Result<Vec<TestResult>, Problem> {
+        let Ok(name) = writer
+            .route
+            .destination_name(envelope, &writer.sink.reserved)
+        else {
+            return Ok(Vec::new());
+        };
+        let topic = Topic::new(&WEIDA, name);
+        let readers = self.all.iter();
+        let readers = readers.filter(|reader| writer.sink.is_read_by(&reader.source));
+        let test = |reader: &RouteConfig| {
+            let left = self.readers_left.get();
+            if left == 0 || paths == MAX_PATHS {
+                return Err(Problem::malformed(
+                    "the message reaches too many routes to list",
+                ));
+            }
+            self.readers_left.set(left - 1);
+            Ok(TestResult {
+                route: Some(reader.route.name.to_string()),
+                ..self.route(reader, at_reader(envelope, &topic), paths + 1)?
+            })
+        };
+        readers.map(test).collect()
+    }
+
+    /// Tests a route with a message that has passed this many `paths`.
+    fn route(
+        &self,
+        config: &RouteConfig,
+        envelope: Envelope,
+        paths: usize,
+    ) -> Result<TestResult, Problem> {
         let input = Some(MessageSample::input(&envelope));
         if !config.subscribes_to(envelope.topic.as_str()) {
             let reason = format!("the route reads {}", subscriptions(&config.source));
@@ -265,27 +339,32 @@ impl TestMessage {
             });
         }
         let destination = Destination::new(config);
-        // A test message has no loop-detection headers, so the list of other routes can be empty.
-        let rules = RouteRules::new(config, &[], GatewayId([0; 8]), Arc::default());
-        let apply = |mut envelope: Envelope| {
+        // A test message has no loop-detection headers, so other routes matter only at a path.
+        let is_at_path = paths > 0 || config.sink.own_path.is_some();
+        let others = if is_at_path { self.all } else { &[] };
+        let rules = RouteRules::new(config, others, GatewayId([0; 8]), Arc::default());
+        let apply = |mut envelope: Envelope| -> Result<TestResult, Problem> {
             let mut steps = Vec::new();
-            let result = match rules.apply_recorded(&mut envelope, now, Some(&mut steps)) {
+            let mut result = match rules.apply_recorded(&mut envelope, self.now, Some(&mut steps)) {
                 Ok(()) => TestResult::sent(config, &destination, &envelope, self.is_exact),
                 Err((outcome, reason)) => TestResult::stopped(config, &outcome, &reason),
             };
+            if result.output.is_some() && config.sink.own_path.is_some() {
+                result.readers = self.readers(config, &envelope, paths)?;
+            }
             let mut steps = Vec::from_iter(steps.into_iter().map(TestStep::from));
             for step in &mut steps {
                 if step.key == "to" && step.value.is_some() && destination.hides(&step.expression) {
                     step.value = Some("\"***\"".to_owned());
                 }
             }
-            TestResult { steps, ..result }
+            Ok(TestResult { steps, ..result })
         };
         let mut steps = Vec::new();
         let Some(parts) = rules.split(&envelope, false, Some(&mut steps)) else {
             return Ok(TestResult {
                 input,
-                ..apply(envelope)
+                ..apply(envelope)?
             });
         };
         // Each part repeats the headers.
@@ -306,7 +385,7 @@ impl TestMessage {
                 ..part
             })
         });
-        let parts: Vec<_> = parts.collect();
+        let parts = parts.collect::<Result<Vec<_>, _>>()?;
         let failed = parts.iter().find(|part| part.result != "sent");
         Ok(TestResult {
             result: failed.map_or("sent", |part| &part.result).to_owned(),
@@ -317,4 +396,21 @@ impl TestMessage {
             ..TestResult::default()
         })
     }
+}
+
+/// Returns what a reader gets of a message with this `topic` at the path: its content, sender and
+/// times, without the writer's own state.
+fn at_reader(message: &Envelope, topic: &Topic) -> Envelope {
+    let mut copy = Envelope::new(topic.clone(), message.payload.clone(), message.received_at);
+    copy.content_type.clone_from(&message.content_type);
+    copy.headers = message.headers.clone();
+    copy.ordering_key.clone_from(&message.ordering_key);
+    copy.session.clone_from(&message.session);
+    copy.via = message.via.clone();
+    copy.arrival = message.arrival;
+    copy.expires_at = message.expires_at;
+    if let Some(needs) = message.deletion_needs() {
+        copy.set_deletion_needs(needs);
+    }
+    copy
 }

@@ -325,7 +325,7 @@ pub(in crate::admin) async fn apply_action(
         "pause" => pause(&state, &caller, &route).await.into_response(),
         "resume" => resume(&state, &caller, &route).await.into_response(),
         "test" => match body {
-            Ok(Json(message)) => test(&route, message).into_response(),
+            Ok(Json(message)) => test(&state, &route, message).into_response(),
             Err(error) => Problem::malformed(error.body_text()).into_response(),
         },
         other => Problem::unknown("route action", other).into_response(),
@@ -396,14 +396,19 @@ async fn set_paused(
     Ok(Json(RouteView::new(state, route, Instant::now())))
 }
 
-/// Shows how the route would handle a message, without sending it.
+/// Shows how the route would handle a message, and then each reader of its path, without sending it.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:test", tag = "routes",
     operation_id = "test_route", request_body = TestMessage,
     params(("name" = String, Path, description = "route name")),
     responses((status = 200, body = TestResult), (status = 400), (status = 404)))]
 pub(in crate::admin) fn test(
+    state: &GatewayState,
     route: &RouteHandle,
     message: TestMessage,
 ) -> Result<Json<TestResult>, Problem> {
-    message.run(route.config()).map(Json)
+    let config = state.config();
+    let all = config.as_ref().map(|config| config.routes.as_slice());
+    message
+        .run(route.config(), all.unwrap_or_default())
+        .map(Json)
 }

@@ -1,5 +1,6 @@
 //! Admin API handlers that list client sessions and disconnect clients.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
@@ -27,6 +28,18 @@ pub(crate) struct SessionQuery {
     /// Returns only sessions whose client ID, principal, site, listener or address contains this
     /// text, ignoring case.
     search: Option<String>,
+    /// Returns the sessions that have sent the most `messages` or `bytes` first. The order can change
+    /// between two pages. By default, sessions are ordered by number.
+    #[param(inline)]
+    sort: Option<SessionOrder>,
+}
+
+/// What sessions are sorted by.
+#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum SessionOrder {
+    Messages,
+    Bytes,
 }
 
 /// Lists client sessions, including those of disconnected clients.
@@ -54,6 +67,12 @@ pub(in crate::admin) async fn list(
                 .chain(&session.listener)
                 .chain(&session.address);
             fields.any(|field| field.to_lowercase().contains(&text))
+        });
+    }
+    if let Some(order) = query.sort {
+        sessions.sort_by_key(|session| match order {
+            SessionOrder::Messages => Reverse(session.sent_messages),
+            SessionOrder::Bytes => Reverse(session.sent_bytes),
         });
     }
     Json(paging.page(sessions, |session| session.number))

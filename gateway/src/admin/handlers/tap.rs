@@ -1,4 +1,4 @@
-//! Streams samples of the messages that pass through a route.
+//! Streams samples of the messages that pass through a route or a path.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use utoipa::ToSchema;
+use weida_engine::metrics::RouteState;
 
 use super::routes::find;
 use crate::admin::STREAM_LIFETIME;
@@ -51,7 +52,8 @@ impl Default for TapPermits {
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct TapQuery {
-    /// Samples only messages whose topic matches this filter, in the source's syntax.
+    /// Samples only messages whose topic matches this filter, in the source's syntax, or in weida's at
+    /// a path.
     topic: Option<String>,
     /// Maximum number of messages per second, from 1 to 100. Default: 10.
     rate: Option<u32>,
@@ -77,9 +79,12 @@ pub(crate) enum TapLine {
 
 /// Streams samples of a route's messages with their outcomes, as one JSON object per line. The
 /// stream ends after an hour, and at a reload, which may have changed or removed the route.
+///
+/// A name that starts with `/`, encoded as `%2F`, is a weida path. Its tap shows what all writers put
+/// there.
 #[utoipa::path(get, path = "/api/v1/routes/{name}/tap", tag = "routes",
     operation_id = "tap_route",
-    params(("name" = String, Path, description = "route name"), TapQuery),
+    params(("name" = String, Path, description = "route name or path"), TapQuery),
     responses((status = 200, body = TapLine, content_type = "application/x-ndjson"),
         (status = 404), (status = 503)))]
 pub(in crate::admin) async fn tap(
@@ -91,7 +96,7 @@ pub(in crate::admin) async fn tap(
     ApiQuery(query): ApiQuery<TapQuery>,
 ) -> Result<Response, Problem> {
     let generation = state.reloads().generation();
-    let route = find(&state, &name)?;
+    let (routes, selector) = select(&state, &name, query.topic.clone())?;
     let rate = query.rate.unwrap_or(DEFAULT_RATE);
     if !(1..=MAX_RATE).contains(&rate) {
         let detail = format!("`rate` must be from 1 to {MAX_RATE}");
@@ -107,9 +112,9 @@ pub(in crate::admin) async fn tap(
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let stream = TapStream {
-        tap: route.tap(query.topic.map_or(Selector::All, Selector::Topic), rate),
+        tap: RouteHandle::tap_all(&routes, selector, rate),
         state,
-        route,
+        routes,
         rate,
         generation,
         ticks,
@@ -130,10 +135,39 @@ pub(in crate::admin) async fn tap(
     Ok((headers, Body::from_stream(lines)).into_response())
 }
 
+/// Returns the routes that a tap on `name` watches, of which there is at least one, and the messages
+/// that it selects there.
+fn select(
+    state: &GatewayState,
+    name: &str,
+    topic: Option<String>,
+) -> Result<(Vec<Arc<RouteHandle>>, Selector), Problem> {
+    let at_source = topic.clone().map_or(Selector::All, Selector::Topic);
+    if !name.starts_with('/') {
+        return Ok((vec![find(state, name)?], at_source));
+    }
+    let routes = state.routes();
+    let writers = routes
+        .iter()
+        .filter(|route| route.config().weida_address.as_deref() == Some(name));
+    let writers = Vec::from_iter(writers.cloned());
+    if !writers.is_empty() {
+        let filter = topic.unwrap_or_else(|| "#".to_owned());
+        return Ok((writers, Selector::AtPath(filter)));
+    }
+    // Only peers write there, and one route receives that.
+    let receiver = routes.iter().find(|route| {
+        let config = route.config();
+        config.is_from_peer() && config.source.address.as_deref() == Some(name)
+    });
+    let receiver = receiver.ok_or_else(|| Problem::unknown("path", name))?;
+    Ok((vec![Arc::clone(receiver)], at_source))
+}
+
 /// The body of a tap. A client that does not read stops the ticks, and with them the sampling.
 struct TapStream {
     state: Arc<GatewayState>,
-    route: Arc<RouteHandle>,
+    routes: Vec<Arc<RouteHandle>>,
     tap: Tap,
     rate: u32,
     /// The configuration that was active when the tap was opened.
@@ -156,7 +190,11 @@ impl TapStream {
                     }
                 }
                 mut record = self.tap.next(MAX_WAIT) => {
-                    explain_wait(&mut record, &self.route);
+                    let is_writer = |route: &&Arc<RouteHandle>| {
+                        record.writer.as_deref() == Some(route.name().as_str())
+                    };
+                    let route = self.routes.iter().find(is_writer);
+                    explain_wait(&mut record, route.unwrap_or_else(|| &self.routes[0]));
                     return TapLine::Message(Box::new(record));
                 }
             }
@@ -177,7 +215,11 @@ impl TapStream {
             return Some(TapLine::End { reason });
         }
         self.tap.refill(self.rate);
-        let (state, reason) = self.route.state(now);
+        // A path has the state of its first writer with a problem.
+        let mut states = self.routes.iter().map(|route| route.state(now));
+        let problem =
+            states.find(|(state, _)| !matches!(state, RouteState::Idle | RouteState::Flowing));
+        let (state, reason) = problem.unwrap_or_else(|| self.routes[0].state(now));
         let status = (state.as_str(), reason.map(String::from));
         let is_known =
             |(last, at): &(_, Instant)| *last == status && now - *at < KEEP_ALIVE_INTERVAL;

@@ -48,6 +48,7 @@ fn through_path(reader: &RouteConfig, all: &[RouteConfig]) -> Vec<String> {
             (None, None) => "at-least-once".to_owned(),
         };
         let end = match (&entry.from, &entry.source.address) {
+            _ if entry.is_peer_writer() => "peers".to_owned(),
             (Some(from), Some(address)) => format!("{} {address}", from.adapter.protocol),
             (Some(from), None) => format!("{} {}", from.adapter.role.as_str(), from.instance),
             (None, _) => format!("route {}", entry.route.name),

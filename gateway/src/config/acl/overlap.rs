@@ -1,13 +1,14 @@
 //! Warns about ACL rules that were written for a gateway that applied only the first matching rule.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use weida_engine::access::acl::AclRule;
 use weida_engine::config::Diagnostics;
 use weida_engine::report;
 
-/// Reports each rule that a later rule for the same clients makes ineffective.
-pub(super) fn check(rules: &[AclRule], out: &mut Diagnostics) {
+/// Reports each rule that a later rule for the same clients makes ineffective. Routes write to the
+/// `written` paths.
+pub(super) fn check(rules: &[AclRule], written: &HashSet<&str>, out: &mut Diagnostics) {
     // A file may have a rule for each of many users. Only the same principal or a prefix can cover
     // one, so other pairs are not compared.
     let mut by_principal: HashMap<String, Vec<usize>> = HashMap::new();
@@ -47,7 +48,7 @@ pub(super) fn check(rules: &[AclRule], out: &mut Diagnostics) {
             };
             let location = rule.section.item("principals", position);
             let name = principal.to_string();
-            if adds_nothing(rule, later) {
+            if adds_nothing(rule, later, written) {
                 report!(out, warning "W016" at location,
                     "this rule does not restrict {name:?}, because a later rule allows as much, \
                      and permissions add up";
@@ -67,7 +68,7 @@ pub(super) fn check(rules: &[AclRule], out: &mut Diagnostics) {
 }
 
 /// Returns whether `rule` only allows things that `wider` allows too.
-fn adds_nothing(rule: &AclRule, wider: &AclRule) -> bool {
+fn adds_nothing(rule: &AclRule, wider: &AclRule, written: &HashSet<&str>) -> bool {
     let is_within = |patterns: &[String], wider: &[String]| {
         patterns.iter().all(|pattern| is_included(pattern, wider))
     };
@@ -76,7 +77,11 @@ fn adds_nothing(rule: &AclRule, wider: &AclRule) -> bool {
     } else {
         wider.client_id.is_some()
     };
-    let has_other_effect = !rule.deny_publish.is_empty()
+    // A wildcard does not let a peer write beside routes.
+    let is_only_named_here =
+        |path: &String| written.contains(path.as_str()) && !wider.publish.contains(path);
+    let has_other_effect = rule.publish.iter().any(is_only_named_here)
+        || !rule.deny_publish.is_empty()
         || !rule.deny_subscribe.is_empty()
         || rule.rate.is_some()
         || rule.ordered

@@ -7,9 +7,9 @@
 //!                              dead letters
 //! ```
 //!
-//! Each route is a vertex, also those that the gateway adds for replies, dead letters and opposite
-//! directions. The edges follow from the routes' ends. So they are known before any route is planned,
-//! and the same functions work on the plans.
+//! Each route is a vertex, also those that the gateway adds for replies, dead letters, opposite
+//! directions and the peers of a path. The edges follow from the routes' ends. So they are known before
+//! any route is planned, and the same functions work on the plans.
 
 use weida_engine::RouteId;
 use weida_engine::adapter::{SinkCaps, SourceCaps};

@@ -5,7 +5,8 @@ mod check;
 use std::time::Duration;
 
 use weida_engine::adapter::{
-    Acks, AnyEnd, Flow, OwnPath, Receiver, Replies, Senders, SinkCaps, SourceCaps,
+    Acks, AnyEnd, Flow, OwnPath, PEER_WRITER_PREFIX, Receiver, Replies, Senders, SinkCaps,
+    SourceCaps,
 };
 use weida_engine::config::Section;
 use weida_engine::engine::{Ordering, Overflow, SpoolPlan, Spooling, Unroutable, UnroutableBasis};
@@ -57,6 +58,11 @@ impl RouteDraft {
     /// Returns whether the route reads a published path.
     pub(super) fn is_reader(&self) -> bool {
         self.source.own_path == Some(OwnPath::Published)
+    }
+
+    /// Returns whether the gateway has added the route for the peers that push to a published path.
+    pub(super) fn is_peer_writer(&self) -> bool {
+        self.name.as_str().starts_with(PEER_WRITER_PREFIX)
     }
 
     /// Returns whether the destination is a path that routes read, and that no peer may.

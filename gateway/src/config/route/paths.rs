@@ -4,10 +4,7 @@
 //! each end by itself. This module adds what follows from the other side: readers make a writer's
 //! destination reliable, and a reader's source is as good as those of its writers.
 
-use weida_engine::access::acl::AclRule;
-use weida_engine::adapter::{
-    Acks, DeadLetterOverflow, Flow, Handover, ListenerAddresses, Origin, Receiver,
-};
+use weida_engine::adapter::{Acks, DeadLetterOverflow, Flow, Handover, Origin, Receiver};
 use weida_engine::config::Diagnostics;
 use weida_engine::engine::{Ordering, Unroutable};
 use weida_engine::{DeliveryClass, Level};
@@ -22,26 +19,10 @@ pub(super) fn handover_to_readers(path: &str, scope: RouteScope<'_>) -> Handover
         "a route that reads the path confirms a message when it has delivered or spooled it";
     Handover {
         receiver: Receiver::Readers {
-            has_peers: may_have_peers(path, scope.listeners, scope.acl),
+            has_peers: scope.peers.subscribe.allows(path),
         },
         ..Handover::at(Level::Accepted, reason)
     }
-}
-
-/// Returns whether `acl` may let a peer subscribe to `path` at one of `listeners`.
-fn may_have_peers(path: &str, listeners: &[ListenerAddresses], acl: &[AclRule]) -> bool {
-    let may_match = |pattern: &String| pattern == "*" || pattern == path || is_template(pattern);
-    let mut for_peers = listeners
-        .iter()
-        .filter(|listener| listener.protocol == "weida");
-    for_peers.any(|listener| {
-        let mut rules = acl.iter().filter(|rule| rule.applies_to(&listener.name));
-        rules.any(|rule| rule.subscribe.iter().any(may_match))
-    })
-}
-
-fn is_template(path: &str) -> bool {
-    path.starts_with('/') && path.contains('{')
 }
 
 /// Returns the origin that the messages of `writer` have at the readers of its published path. It is

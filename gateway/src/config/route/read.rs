@@ -9,7 +9,7 @@ use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{RouteId, report};
 
 use super::guarantee::RouteDraft;
-use super::{OwnSource, RouteOptions, RouteScope, ends, paths, readers, timer};
+use super::{OwnSource, RouteOptions, RouteScope, ends, paths, peer_writers, readers, timer};
 use crate::config::names::{check_spelling, unique_name};
 
 /// Reads the routes of one configuration.
@@ -19,7 +19,7 @@ pub(super) struct RouteReader<'a> {
 }
 
 /// Returns the routes whose tables have no errors, in file order. Each is followed by the route of
-/// its replies. Those for opposite directions and for dead letters come last.
+/// its replies. Those for peers, opposite directions and dead letters come last.
 pub(super) fn drafts(scope: RouteScope<'_>, out: &mut Diagnostics) -> Vec<RouteDraft> {
     let mut reader = RouteReader {
         scope,
@@ -33,6 +33,7 @@ pub(super) fn drafts(scope: RouteScope<'_>, out: &mut Diagnostics) -> Vec<RouteD
             drafts.extend(replies);
         }
     }
+    drafts.extend(peer_writers::drafts(&drafts, scope));
     paths::raise_size_limits(&mut drafts, scope.settings.limits.max_message_bytes.get());
     let enabled = drafts.iter().filter(|draft| draft.options.enabled);
     drafts.extend(Vec::from_iter(

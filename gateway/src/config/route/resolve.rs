@@ -109,12 +109,22 @@ fn resolve(
     } else {
         &[]
     };
+    // Peers have no keys, so they take no part in what a reader inherits. An ACL rule must not change
+    // how it treats the messages of routes.
+    let declared = writers.iter().copied();
+    let declared = Vec::from_iter(declared.filter(|writer| !writer.draft.is_peer_writer()));
     let origins = origins(own, feeders);
-    let merged = origins.iter().map(|(_, origin)| origin.clone());
-    let mut draft = with_origin(own, merged.reduce(Origin::merge)?, scope);
+    let mut draft = with_origin(own, merge(&origins)?, scope);
     if own.is_reader() {
-        let keys = Vec::from_iter(writers.iter().map(|writer| &writer.draft.options));
-        draft.options = paths::inherit_keys(&draft, &keys);
+        let keys = Vec::from_iter(declared.iter().map(|writer| &writer.draft.options));
+        if declared.len() == writers.len() {
+            draft.options = paths::inherit_keys(&draft, &keys);
+        } else {
+            let without_peers = with_origin(own, merge(&self::origins(own, &declared))?, scope);
+            draft.options = paths::inherit_keys(&without_peers, &keys);
+            draft.source.origin.dead_letter_overflow =
+                without_peers.source.origin.dead_letter_overflow;
+        }
     }
     let templates = Templates::parse(&draft, out);
     check_origins(
@@ -164,7 +174,7 @@ fn resolve(
     Some(Resolved {
         stamps,
         settings: draft.settings(&route, own.own_policy()),
-        dead_letter_route: dead_letter_route(&draft, writers),
+        dead_letter_route: dead_letter_route(&draft, &declared),
         reply_transform: expressions::compile_reply_transform(&draft, out).map(Arc::new),
         draft,
         origins,
@@ -201,6 +211,11 @@ fn origins(route: &RouteDraft, feeders: &[&Resolved]) -> Vec<NamedOrigin> {
         origins.push((route.name.clone(), route.source.origin.clone()));
     }
     origins
+}
+
+fn merge(origins: &[NamedOrigin]) -> Option<Origin> {
+    let origins = origins.iter().map(|(_, origin)| origin.clone());
+    origins.reduce(Origin::merge)
 }
 
 /// Returns the origin that the messages of the route `from` have at the route `to`. `can_wait` is

@@ -36,9 +36,12 @@ pub(crate) struct TapRecord {
     client_id: Option<String>,
     /// The broker from which the message was read.
     broker: Option<String>,
-    /// The message as the source delivered it.
+    /// In the tap of a path, the route that wrote the message there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) writer: Option<String>,
+    /// The message as the source delivered it, or as it is at the tapped path.
     input: MessageSample,
-    /// The message as the destination gets it. Absent if the route's rules stopped it.
+    /// The message as the destination gets it. Absent at a path, or if the route's rules stopped it.
     pub(super) output: Option<MessageSample>,
     /// The reply to a request.
     reply: Option<MessageSample>,
@@ -143,6 +146,7 @@ impl TapRecord {
             principal: principal.or_else(|| envelope.peer_text().map(Into::into)),
             client_id,
             broker,
+            writer: None,
             input: MessageSample::input(envelope),
             output: None,
             reply: None,

@@ -4,6 +4,7 @@ use tokio::time::Instant;
 use weida_engine::DeliveryClass::{AtLeastOnce, AtMostOnce};
 use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use weida_engine::{AckOn, Envelope, Guarantee, PriorGuarantee, RouteId, SourceKind, Topic};
+use weida_gateway::config::RouteConfig;
 
 use crate::common::config::{assert_valid, codes, load_with, repository_path};
 
@@ -292,4 +293,116 @@ fn disabled_route_is_no_reader() {
     let text = with_routes(&[(A, WRITE), (READ, TO_B)]) + "enabled = false";
     let (config, _) = load_with(&text, &[]).expect("only a warning");
     assert_eq!(config.routes[0].route.delivery(), AtMostOnce);
+}
+
+/// Returns a weida listener, and an ACL rule with these keys.
+fn with_rule(keys: &str) -> String {
+    format!(
+        "\n[[listener]]\nname = 'peers'\nprotocol = 'weida'\nbind = '127.0.0.1:7443'
+        [[peer]]\nname = 'p'\nkey = 'sha256:{}'
+        [[acl]]\n{keys}",
+        "ab".repeat(32)
+    )
+}
+
+#[test]
+fn only_a_rule_that_names_the_path_lets_peers_write() {
+    let routes = with_routes(&[(A, WRITE), (READ, TO_B)]);
+    for (principal, keys, may_write) in [
+        ("peer:*", "publish = ['/p']", true),
+        ("peer:*", "publish = ['/{peer}']", true),
+        ("peer:*", "publish = ['*']", false),
+        ("peer:*", "subscribe = ['/p']", false),
+        ("peer:*", "publish = ['/p']\ndeny_publish = ['/p']", false),
+        ("anonymous", "publish = ['/p']", false),
+    ] {
+        let rule = with_rule(&format!("principals = ['{principal}']\n{keys}"));
+        let (config, _) = load_with(&(routes.clone() + &rule), &[]).expect("at most warnings");
+        let added = config.routes.get(2).map(|route| route.route.name.as_str());
+        assert_eq!(added, may_write.then_some("peers@p"), "{principal} {keys}");
+    }
+}
+
+#[test]
+fn reader_loses_nothing_because_peers_may_write() {
+    let carrier = format!("dead_letter.to = {{ {TO_A} }}");
+    for (source, keys) in [
+        (A, ""),
+        (A, "overflow = 'spill'"),
+        (A, "delivery = 'at-most-once'"),
+        (SUBJECT, "overflow = 'drop-oldest'"),
+        (QUEUE, "on_unroutable = 'drop'\ndead_letter.to = 'discard'"),
+        (QUEUE, "ordering = 'total'\ndead_letter.to = 'stop'"),
+        (QUEUE, &carrier),
+    ] {
+        let [alone, shared] = ["*", "/p"].map(|path| {
+            let rule = with_rule(&format!("principals = ['peer:*']\npublish = ['{path}']"));
+            let text = with_routes(&[(READ, TO_B), (source, WRITE)]) + keys + &rule;
+            let (config, _) = load_with(&text, &[]).expect("at most warnings");
+            config.routes[0].clone()
+        });
+        let inherited = |reader: &RouteConfig| {
+            let settings = &reader.settings;
+            let dead_letters = (reader.dead_letter_route.clone(), reader.dead_letter_bounds);
+            let policies = (settings.overflow, settings.ordering, settings.on_unroutable);
+            (reader.loss, policies, settings.spool, dead_letters)
+        };
+        assert_eq!(inherited(&shared), inherited(&alone), "{keys}");
+        let mut pushed = Envelope::new(Topic::default(), "x".into(), Instant::now());
+        pushed.prior_guarantee = Some(PriorGuarantee {
+            resends: true,
+            ..PriorGuarantee::default()
+        });
+        let guarantee = shared.settings.guarantee(&pushed);
+        assert_eq!(guarantee, Guarantee::AtLeastOnce, "{keys}");
+    }
+}
+
+#[test]
+fn path_that_the_acl_leaves_unused_is_reported_with_a_similar_one() {
+    let writer = [(A, "weida = '/plnat'")];
+    let queue = [(A, "weida = '/plnat', pattern = 'queue'")];
+    let receiver = [("weida = '/plnat'", TO_B)];
+    for (routes, keys, expected) in [
+        (
+            writer,
+            "subscribe = ['/plant']",
+            Some("did you mean `/plant`?"),
+        ),
+        (
+            queue,
+            "subscribe = ['/plant']",
+            Some("did you mean `/plant`?"),
+        ),
+        (
+            receiver,
+            "publish = ['/plant']",
+            Some("did you mean `/plant`?"),
+        ),
+        (writer, "publish = ['/plnat']", Some("nothing can read")),
+        (
+            writer,
+            "subscribe = ['/down/{peer}']",
+            Some("nothing can read"),
+        ),
+        (
+            writer,
+            "subscribe = ['*']\ndeny_subscribe = ['/plnat']",
+            Some("nothing can read"),
+        ),
+        (receiver, "subscribe = ['*']", Some("lets a peer write")),
+        (writer, "subscribe = ['*']", None),
+        (queue, "subscribe = ['/plnat']", None),
+        (receiver, "publish = ['*']", None),
+    ] {
+        let text = with_routes(&routes) + &with_rule(&format!("principals = ['peer:*']\n{keys}"));
+        let (_, warnings) = load_with(&text, &[]).expect("at most warnings");
+        let text = warnings.to_text(false);
+        assert_eq!(
+            warnings.iter().count(),
+            expected.iter().count(),
+            "{keys}: {text}"
+        );
+        assert!(text.contains(expected.unwrap_or_default()), "{text}");
+    }
 }

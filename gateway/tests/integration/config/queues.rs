@@ -9,13 +9,15 @@ const HUB: &str = "weida://sha256:\
     9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd@hub.example/jobs";
 const MQTT: &str = "listener = 'mqtt-tls', topic = 'a'";
 const QUEUE: &str = "weida = '/jobs', pattern = 'queue'";
+const RULE: &str =
+    "\n[[acl]]\nprincipals = ['peer:*']\npublish = ['/jobs']\nsubscribe = ['/jobs']\n";
 
 /// Returns a configuration with one more route for each `from` and `to`.
 fn with_routes(routes: &[(&str, &str)]) -> String {
     let tables = routes.iter().enumerate().map(|(index, (from, to))| {
         format!("[[route]]\nname = 'r{index}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
     });
-    BASE.to_owned() + &tables.collect::<String>().replace("HUB", HUB)
+    BASE.to_owned() + RULE + &tables.collect::<String>().replace("HUB", HUB)
 }
 
 #[test]

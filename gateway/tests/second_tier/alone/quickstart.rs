@@ -10,9 +10,10 @@ use weida_testkit::{Signal, free_address};
 use crate::common::quickstart::{Api, Quickstart, edit};
 
 /// While the first ones are paused, the others still have messages.
-const ROUTES: [&str; 5] = [
+const ROUTES: [&str; 6] = [
     "plant-to-zmq",
     "amqp-to-weida",
+    "peers@plant",
     "plant-to-mqtt",
     "mqtt-to-weida",
     "weida-to-mqtt",

@@ -11,6 +11,7 @@ use super::inbound_stream::InboundStream;
 use super::sequence::{SequenceScope, Sequencer};
 use super::table::EndpointHandler;
 use crate::connection::Connection;
+use crate::credit::Meter;
 use crate::link::SendHalf;
 use crate::transfer::{IncomingMeta, IncomingTransfer};
 
@@ -29,6 +30,11 @@ pub(super) fn handle_data(
         && let Some(access) = connection.access()
     {
         access.report_unserved(path);
+    }
+    // Between peers with a private capability, an exchange is a stream of the application's own
+    // messages, which the application counts.
+    if reply.is_none() || !connection.shares_capability() {
+        connection.measure(Meter::count_message);
     }
     let meta = IncomingMeta::from_header(header, connection);
     let transfer = IncomingTransfer::new(Connection::clone(connection), stream.recv, rest, meta);

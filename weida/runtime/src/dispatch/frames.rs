@@ -136,13 +136,12 @@ fn subscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -> 
             return None;
         }
     }
-    let handler = connection.table().get(header.endpoint);
-    if !matches!(
-        handler,
-        Some(EndpointHandler::Publisher | EndpointHandler::Raw(_))
-    ) && !connection
-        .access()
-        .is_some_and(|access| access.denies(header.endpoint, true))
+    let queue = acceptor_queue(connection, header.endpoint);
+    if queue.is_none()
+        && !connection.table().has_publisher(header.endpoint)
+        && !connection
+            .access()
+            .is_some_and(|access| access.denies(header.endpoint, true))
     {
         // SUBSCRIBE has no response, so only this side can detect a misspelled path. Log it at info
         // level once per connection, so that the peer cannot flood the log.
@@ -161,7 +160,7 @@ fn subscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -> 
             );
         }
     }
-    let queue = acceptor_queue(connection, header.endpoint)?;
+    let queue = queue?;
     let consumer = Consumer::new(
         Connection::clone(connection),
         header.endpoint,
@@ -187,7 +186,7 @@ fn unsubscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -
 /// Handles CREDIT. The frame has no response and is ignored unless an acceptor serves the path.
 fn credit(connection: &ServedConnection, header: &CreditHeader<'_>) -> Option<Event> {
     let Some(queue) = acceptor_queue(connection, header.endpoint) else {
-        if let Some(EndpointHandler::Publisher) = connection.table().get(header.endpoint) {
+        if connection.table().has_publisher(header.endpoint) {
             connection
                 .access()?
                 .report_consumer_at_publisher(header.endpoint);

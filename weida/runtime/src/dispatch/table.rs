@@ -5,7 +5,6 @@
 //! prefixes or wildcards.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::fmt;
 use std::sync::Arc;
 
@@ -40,9 +39,17 @@ pub(crate) enum EndpointHandler {
     Raw(Arc<EndpointQueue<Incoming>>),
 }
 
+/// The endpoints at one path.
+#[derive(Default)]
+struct Endpoints {
+    handler: Option<EndpointHandler>,
+    /// Whether the path has a publisher that leaves `handler` to a puller.
+    has_shared_publisher: bool,
+}
+
 /// The endpoints and subscriptions of a listener or a dialed connection.
 pub(crate) struct EndpointTable {
-    handlers: RwLock<HashMap<Box<str>, EndpointHandler>>,
+    handlers: RwLock<HashMap<Box<str>, Endpoints>>,
     /// `None` on a dialed connection, which cannot publish.
     registry: Option<Arc<SubscriptionRegistry>>,
     /// Paths that are about to be unregistered. Each token is cancelled when that has happened.
@@ -68,9 +75,19 @@ impl EndpointTable {
         })
     }
 
-    /// Returns the endpoint registered at `path`.
+    /// Returns the endpoint that decides on a transfer to `path`.
     pub(crate) fn get(&self, path: &str) -> Option<EndpointHandler> {
-        self.handlers.read().get(path).cloned()
+        let paths = self.handlers.read();
+        let handler = paths.get(path)?.handler.clone();
+        Some(handler.unwrap_or(EndpointHandler::Publisher))
+    }
+
+    /// Returns whether a publisher or a radio is registered at `path`.
+    pub(crate) fn has_publisher(&self, path: &str) -> bool {
+        self.handlers.read().get(path).is_some_and(|endpoints| {
+            endpoints.has_shared_publisher
+                || matches!(endpoints.handler, Some(EndpointHandler::Publisher))
+        })
     }
 
     /// Registers `handler` at `path` until the returned guard is dropped.
@@ -86,16 +103,41 @@ impl EndpointTable {
     ) -> Result<PathRegistration> {
         weida_core::validate_endpoint_path(path)?;
         let mut paths = self.handlers.write();
-        match paths.entry(path.into()) {
-            Entry::Occupied(_) => Err(Error::AlreadyRegistered),
-            Entry::Vacant(free) => {
-                free.insert(handler);
-                Ok(PathRegistration {
-                    table: Arc::clone(self),
-                    path: path.into(),
-                })
-            }
+        let endpoints = paths.entry(path.into()).or_default();
+        let may_share = matches!(handler, EndpointHandler::Puller(_));
+        if endpoints.handler.is_some() || (endpoints.has_shared_publisher && !may_share) {
+            return Err(Error::AlreadyRegistered);
         }
+        endpoints.handler = Some(handler);
+        Ok(PathRegistration {
+            table: Arc::clone(self),
+            path: path.into(),
+            is_shared_publisher: false,
+        })
+    }
+
+    /// Like [`EndpointTable::register`], for a publisher beside which the path may have a puller.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`EndpointTable::register`].
+    pub(crate) fn register_shared_publisher(
+        self: &Arc<Self>,
+        path: &str,
+    ) -> Result<PathRegistration> {
+        weida_core::validate_endpoint_path(path)?;
+        let mut paths = self.handlers.write();
+        let endpoints = paths.entry(path.into()).or_default();
+        let may_share = matches!(endpoints.handler, None | Some(EndpointHandler::Puller(_)));
+        if endpoints.has_shared_publisher || !may_share {
+            return Err(Error::AlreadyRegistered);
+        }
+        endpoints.has_shared_publisher = true;
+        Ok(PathRegistration {
+            table: Arc::clone(self),
+            path: path.into(),
+            is_shared_publisher: true,
+        })
     }
 
     /// Like [`EndpointTable::register`], but waits if the current registration is about to be
@@ -136,8 +178,8 @@ impl EndpointTable {
 
     /// Refuses the requests that no replier has accepted yet.
     pub(crate) fn refuse_queued_requests(&self) {
-        for handler in self.handlers.read().values() {
-            if let EndpointHandler::Replier(queue) = handler {
+        for endpoints in self.handlers.read().values() {
+            if let Some(EndpointHandler::Replier(queue)) = &endpoints.handler {
                 std::iter::from_fn(|| queue.try_pop())
                     .for_each(IncomingRequest::refuse_for_shutdown);
             }
@@ -205,6 +247,7 @@ impl fmt::Debug for EndpointTable {
 pub(crate) struct PathRegistration {
     table: Arc<EndpointTable>,
     path: Arc<str>,
+    is_shared_publisher: bool,
 }
 
 impl PathRegistration {
@@ -224,7 +267,18 @@ impl PathRegistration {
 
 impl Drop for PathRegistration {
     fn drop(&mut self) {
-        self.table.handlers.write().remove(&*self.path);
+        let mut paths = self.table.handlers.write();
+        if let Some(endpoints) = paths.get_mut(&*self.path) {
+            if self.is_shared_publisher {
+                endpoints.has_shared_publisher = false;
+            } else {
+                endpoints.handler = None;
+            }
+            if endpoints.handler.is_none() && !endpoints.has_shared_publisher {
+                paths.remove(&*self.path);
+            }
+        }
+        drop(paths);
         let token = self.table.closing.lock().remove(&*self.path);
         if let Some(token) = token {
             token.cancel();

@@ -30,12 +30,20 @@ impl Publisher {
         table: &Arc<EndpointTable>,
         path: &str,
     ) -> Result<Self> {
-        let registry = table.registry().ok_or(Error::Unsupported)?;
         let registration = table.register(path, EndpointHandler::Publisher)?;
+        Self::with_registration(runtime, table, registration)
+    }
+
+    pub(crate) fn with_registration(
+        runtime: Arc<RuntimeGuard>,
+        table: &EndpointTable,
+        registration: PathRegistration,
+    ) -> Result<Self> {
+        let registry = table.registry().ok_or(Error::Unsupported)?;
         let config = &runtime.shared.config;
         Ok(Self {
             state: Arc::new(PubState {
-                attachment: registry.attach(path, config),
+                attachment: registry.attach(registration.path(), config),
                 registration,
                 drops: Arc::new(DropTable::new(config.limits.max_sequence_scopes)),
                 runtime,

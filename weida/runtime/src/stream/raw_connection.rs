@@ -9,6 +9,7 @@ use crate::access::AcceptedConnection;
 use crate::budget::ByteBudget;
 use crate::config::DialOptions;
 use crate::connection::{Connection, ConnectionId};
+use crate::credit::Meter;
 use crate::cursor::RequestedReport;
 use crate::dial::{DialTarget, TUNNEL_PEER};
 use crate::guard::RuntimeGuard;
@@ -142,6 +143,12 @@ impl RawConnection {
     /// [`private_capability`](crate::RuntimeConfig::private_capability).
     pub fn has_capability(&self) -> bool {
         self.connection.shares_capability()
+    }
+
+    /// Counts a message that the application has read from a stream of its own protocol, for
+    /// [`AcceptedConnection::messages_received`].
+    pub fn count_message(&self) {
+        self.connection.measure(Meter::count_message);
     }
 
     /// Returns whether the packets travel in a tunnel. For an accepted connection, this is known

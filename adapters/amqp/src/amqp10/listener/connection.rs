@@ -486,6 +486,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Event::Attached(link, attach) => self.on_attach(link, attach),
             Event::Delivered(link, delivery) => {
                 self.shared.metrics.received.inc();
+                let bytes = delivery.discarded_bytes.unwrap_or(delivery.message.len());
+                self.registration.record_message(bytes);
                 if self.is_stopping && !delivery.settled {
                     self.shared.metrics.released.inc();
                     let state = DeliveryState::Released;

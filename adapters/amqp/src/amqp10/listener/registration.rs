@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use weida_engine::SessionRef;
 use weida_engine::adapter::clients::{
-    Activity, Client, ClientLoad, ClientRegistration, ClientRegistry,
+    Activity, Client, ClientLoad, ClientRegistration, ClientRegistry, Sent, SentCounter,
 };
 
 /// The driver's handle to its registry entry. It is empty until the client has sent `open`.
@@ -19,6 +19,7 @@ pub(super) struct Registration(Option<(Arc<ClientEntry>, ClientRegistration)>);
 struct ClientEntry {
     session: SessionRef,
     activity: Activity,
+    sent: SentCounter,
     load: Mutex<ClientLoad>,
     /// The source addresses of the links on which the client receives.
     addresses: Mutex<Vec<String>>,
@@ -30,6 +31,7 @@ impl Registration {
         let entry = Arc::new(ClientEntry {
             session,
             activity: Activity::new(Instant::now()),
+            sent: SentCounter::default(),
             load: Mutex::default(),
             addresses: Mutex::default(),
             disconnect: Notify::new(),
@@ -40,6 +42,12 @@ impl Registration {
     pub(super) fn record_activity(&self) {
         if let Some((entry, _)) = &self.0 {
             entry.activity.touch(Instant::now());
+        }
+    }
+
+    pub(super) fn record_message(&self, bytes: usize) {
+        if let Some((entry, _)) = &self.0 {
+            entry.sent.record(bytes);
         }
     }
 
@@ -71,6 +79,10 @@ impl Client for ClientEntry {
 
     fn activity(&self) -> &Activity {
         &self.activity
+    }
+
+    fn sent(&self) -> Sent {
+        self.sent.get()
     }
 
     fn load(&self) -> ClientLoad {

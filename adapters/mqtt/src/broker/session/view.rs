@@ -32,5 +32,6 @@ pub(super) fn to_client_session(
             queued,
             queued_bytes,
         },
+        sent: session.sent.get(),
     }
 }

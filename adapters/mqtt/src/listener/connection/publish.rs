@@ -37,10 +37,9 @@ impl ConnectionDriver {
         if publish.dup {
             self.server.metrics.dup_in.add(1);
         }
-        if self
-            .rate_limiter
-            .consume(skipped_bytes.unwrap_or(publish.payload.len()), self.now)
-        {
+        let bytes = skipped_bytes.unwrap_or(publish.payload.len());
+        self.session.sent.record(bytes);
+        if self.rate_limiter.consume(bytes, self.now) {
             return Err(CloseReason::with_code(
                 CloseCause::Limit,
                 ReasonCode::MessageRateTooHigh,

@@ -423,6 +423,7 @@ impl Grant<'_> {
                 Service::Publisher {
                     subscribers,
                     compress,
+                    ..
                 },
                 Purpose::Subscribe { id },
             ) => {

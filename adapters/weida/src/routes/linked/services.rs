@@ -30,6 +30,8 @@ pub(in crate::routes) enum Service {
     Publisher {
         subscribers: Arc<Subscribers>,
         compress: bool,
+        /// The route that takes pushes, if peers may write to the path.
+        peer_writer: Option<Arc<WeidaRoute>>,
     },
     /// With a path per peer, only the key of that peer may reply.
     Requests(Arc<Responders>, Option<weida::Fingerprint>),
@@ -40,6 +42,10 @@ impl Service {
     pub(super) fn route(&self, purpose: &Purpose) -> Option<&Arc<WeidaRoute>> {
         let route = match self {
             Self::Route(route)
+            | Self::Publisher {
+                peer_writer: Some(route),
+                ..
+            }
             | Self::Queue(ServedQueue {
                 route,
                 has_inlet: true,
@@ -91,10 +97,12 @@ impl Service {
                 Self::Publisher {
                     subscribers: old,
                     compress,
+                    ..
                 },
                 Self::Publisher {
                     subscribers: new,
                     compress: next,
+                    ..
                 },
             ) => Arc::ptr_eq(old, new) && compress == next,
             (Self::Requests(old, key), Self::Requests(new, next)) => {

@@ -5,6 +5,7 @@
 //! it watches, so every reader has to give what a direct route gives.
 //!
 //! A second run gives the path several writers of different kinds, which come and go during a backlog.
+//! In half of its seeds, peers are among them.
 //!
 //! `WEIDA_SEED=n` replays one seed and prints its steps. `WEIDA_SEEDS=n` runs the first `n`.
 

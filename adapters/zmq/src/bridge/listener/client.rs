@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use weida_engine::SessionRef;
-use weida_engine::adapter::clients::{Activity, Client, ClientLoad};
+use weida_engine::adapter::clients::{Activity, Client, ClientLoad, Sent, SentCounter};
 
 use super::gate::PeerLogin;
 use crate::bridge::framing::routing_id::RoutingId;
@@ -27,6 +27,10 @@ impl Client for PeerClient {
 
     fn activity(&self) -> &Activity {
         &self.peer.activity
+    }
+
+    fn sent(&self) -> Sent {
+        self.peer.sent.get()
     }
 
     fn load(&self) -> ClientLoad {
@@ -74,6 +78,7 @@ pub(crate) struct PeerSession {
     /// Cancelled when the connection ends.
     pub(crate) disconnected: CancellationToken,
     pub(crate) activity: Activity,
+    pub(crate) sent: SentCounter,
     pub(crate) login: Arc<PeerLogin>,
     /// Whether the ACL has denied one of its messages.
     pub(crate) was_denied: AtomicBool,

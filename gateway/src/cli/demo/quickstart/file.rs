@@ -96,6 +96,12 @@ to = { listener = "mqtt", topic = "copy/{topic}" }
 "##;
 
 const DEMO_ACL: &str = r##"
+# Programs may write to /plant beside the routes. Their messages pass the route peers@plant.
+[[acl]]
+principals = ["anonymous"]
+listener = "weida"
+publish = ["/plant"]
+
 [[acl]]
 principals = ["anonymous"]
 listener = "amqp"
@@ -262,7 +268,7 @@ mod tests {
                 config.settings.identity.key_file,
                 folder.path().join("identity.key")
             );
-            assert_eq!(config.routes.len(), if demo { 5 } else { 2 });
+            assert_eq!(config.routes.len(), if demo { 6 } else { 2 });
         }
     }
 

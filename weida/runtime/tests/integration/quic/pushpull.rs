@@ -283,6 +283,24 @@ async fn path_is_matched_byte_for_byte() {
 }
 
 #[tokio::test]
+async fn shared_publisher_admits_only_a_puller_beside_it() {
+    let server = Server::start().await;
+    let listener = &server.listener;
+    let is_registered = |result: Result<(), Error>| matches!(result, Err(Error::AlreadyRegistered));
+    let publisher = listener.shared_publisher("/x").unwrap();
+    assert!(is_registered(listener.replier("/x").map(drop)));
+    assert!(is_registered(listener.publisher("/x").map(drop)));
+    assert!(is_registered(listener.shared_publisher("/x").map(drop)));
+    let puller = listener.puller("/x").unwrap();
+    drop(publisher);
+    assert!(is_registered(listener.puller("/x").map(drop)));
+    let publisher = listener.shared_publisher("/x").unwrap();
+    drop((puller, publisher));
+    let _replier = listener.replier("/x").unwrap();
+    assert!(is_registered(listener.shared_publisher("/x").map(drop)));
+}
+
+#[tokio::test]
 async fn path_has_one_endpoint_at_a_time() {
     let server = Server::start().await;
     let replier = server.listener.replier("/x").unwrap();

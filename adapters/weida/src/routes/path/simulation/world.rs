@@ -124,6 +124,8 @@ enum SourceType {
     /// A subscription without acknowledgements.
     Live,
     Timer,
+    /// The peers that push to the path. Some wait for a delivery report.
+    Peers,
 }
 
 struct Source {
@@ -178,7 +180,7 @@ fn route(name: &str, kind: PlanKind, source_type: SourceType, buffer_messages: u
     };
     let mut source = SourceCaps::new(&WEIDA);
     source.origin.flow = match source_type {
-        SourceType::Queue => Flow::Queue,
+        SourceType::Queue | SourceType::Peers => Flow::Queue,
         SourceType::Mqtt => Flow::Discards,
         SourceType::Live => Flow::Unpaced,
         SourceType::Timer => Flow::Ticks(TICK_PERIOD),
@@ -226,7 +228,7 @@ const fn writer_kind(kind: PlanKind) -> PlanKind {
 const fn default_kind(source_type: SourceType) -> PlanKind {
     let kind = Setup::SEVERAL_WRITERS.kind;
     match source_type {
-        SourceType::Queue => kind,
+        SourceType::Queue | SourceType::Peers => kind,
         SourceType::Mqtt => PlanKind {
             spool: SpoolPlan::DEFAULT,
             ..kind
@@ -248,9 +250,9 @@ fn reader(
     sources: &[SourceType],
     buffer: usize,
 ) -> RouteSpec {
-    use SourceType::{Live, Mqtt, Queue, Timer};
+    use SourceType::{Live, Mqtt, Peers, Queue, Timer};
 
-    let strongest = [Mqtt, Queue, Live, Timer]
+    let strongest = [Mqtt, Queue, Peers, Live, Timer]
         .into_iter()
         .find(|source| sources.contains(source));
     let source_type = strongest.unwrap_or(Queue);
@@ -294,7 +296,7 @@ fn deploy(spec: RouteSpec) -> Deployed {
 
 impl World {
     pub(super) fn new(seed: u64, setup: Setup, fault: Option<Fault>, trace: bool) -> Self {
-        use SourceType::{Live, Mqtt, Queue, Timer};
+        use SourceType::{Live, Mqtt, Peers, Queue, Timer};
 
         let mut random = StdRng::seed_from_u64(seed);
         let kind = fault.map_or(setup.kind, |fault| fault.distort(setup.kind));
@@ -304,6 +306,7 @@ impl World {
                 [[Queue, Mqtt][seed as usize % 2]]
                     .into_iter()
                     .chain(others)
+                    .chain((seed % 4 < 2).then_some(Peers))
                     .collect()
             }
             DeliveryPlan::AtMostOnce
@@ -579,7 +582,8 @@ impl World {
                 SourceType::Timer => Sender::AcceptsLoss,
                 SourceType::Live if self.setup.has_several_writers => Sender::AcceptsLoss,
                 SourceType::Mqtt | SourceType::Live if is_rare => Sender::AcceptsLoss,
-                SourceType::Queue | SourceType::Mqtt => Sender::Redelivers,
+                SourceType::Peers if is_rare => Sender::Forgets,
+                SourceType::Queue | SourceType::Mqtt | SourceType::Peers => Sender::Redelivers,
                 SourceType::Live => Sender::Forgets,
             };
             // A direct route does not subscribe to the topic that no reader matches.

@@ -111,6 +111,9 @@ impl RouterSource {
         // Skip the routing ID that the ROUTER socket prepends.
         let frames = message.frames().get(1..)?;
         let session = self.socket_context.peer_session(peer);
+        session
+            .sent
+            .record(frames.iter().map(|frame| frame.len()).sum());
         if session.disconnected.is_cancelled() {
             self.input.discard(frames, &Outcome::Expired);
             return None;

@@ -1,0 +1,94 @@
+//! Adds a route for each published path to which the ACL lets peers push.
+//!
+//! It is an ordinary writer, whose source receives at the path itself.
+
+use std::collections::HashSet;
+use std::fmt::Write as _;
+
+use weida_engine::RouteId;
+use weida_engine::adapter::{GraphNode, OwnPath, PEER_WRITER_PREFIX};
+use weida_engine::config::{Diagnostics, Section};
+use weida_engine::engine::End;
+
+use super::guarantee::RouteDraft;
+use super::{RouteOptions, RouteScope, ends};
+
+/// Returns the routes of the peers that may write beside the enabled routes among `drafts`.
+pub(super) fn drafts(drafts: &[RouteDraft], scope: RouteScope<'_>) -> Vec<RouteDraft> {
+    let mut seen = HashSet::new();
+    let mut added = Vec::new();
+    for writer in drafts.iter().filter(|draft| draft.options.enabled) {
+        if writer.sink.own_path == Some(OwnPath::Published)
+            && let Some(path) = writer.sink.address.as_deref()
+            && let Some(rule) = scope.peers.publish.naming_rule(path)
+            && seen.insert(path)
+        {
+            added.extend(draft(path, rule, scope));
+        }
+    }
+    added
+}
+
+/// Returns the route for `path`, whose diagnostics point to the ACL `rule`.
+fn draft(path: &str, rule: &Section, scope: RouteScope<'_>) -> Option<RouteDraft> {
+    let name = route_name(path);
+    let section = rule.with_only(&[
+        ("name", name.as_str()),
+        ("from.weida", path),
+        ("from.pattern", "pull"),
+        ("to.weida", path),
+    ]);
+    // The path's other writer has reported any problem with it.
+    let mut problems = Diagnostics::default();
+    let mut from = ends::read(scope, &section, "from", End::Source, &mut problems)?;
+    let mut to = ends::read(scope, &section, "to", End::Sink, &mut problems)?;
+    let mut end = scope.of_end(&name);
+    let mut source = from.source_caps(scope.instances, end, &mut problems);
+    // What routes publish at the path does not reach this source, so they form no cycle with it.
+    source.node = GraphNode::Local(format!("weida {name}"));
+    end.source = Some(&source);
+    let sink = to.sink_caps(scope.instances, end, &mut problems);
+    Some(RouteDraft {
+        name: RouteId::new(&name),
+        id: RouteId::new(&name),
+        section,
+        options: RouteOptions::default(),
+        is_request: false,
+        is_return: false,
+        from: Some(from),
+        own_source: None,
+        sends_requests: false,
+        source,
+        to,
+        sink,
+        store_is_durable: scope.settings.store_is_durable,
+    })
+}
+
+/// Returns a name that no other path has, and that needs no quotes in a URL or a command.
+fn route_name(path: &str) -> String {
+    let mut name = PEER_WRITER_PREFIX.to_owned();
+    for byte in path.bytes().skip(1) {
+        match byte {
+            b'/' => name.push('.'),
+            b'-' | b'_' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => name.push(char::from(byte)),
+            _ => {
+                // Writing to a string cannot fail.
+                let _: std::fmt::Result = write!(name, "~{byte:02x}");
+            }
+        }
+    }
+    name
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn different_paths_have_different_names() {
+        let names = ["/plant", "/a/b", "/a.b", "/a~2eb", "/a:b"].map(route_name);
+        let expected = ["plant", "a.b", "a~2eb", "a~7e2eb", "a~3ab"];
+        assert_eq!(names, expected.map(|name| format!("peers@{name}")));
+    }
+}

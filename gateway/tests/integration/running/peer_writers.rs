@@ -1,0 +1,253 @@
+//! Peers that write to a path beside routes, and the tools that follow a path.
+
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, TransferMeta, Trust};
+use weida_testkit::gateway::base_config;
+use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback};
+use weida_testkit::{Gateway, TIMEOUT, eventually_some};
+
+const WRITER: &str = "[[route]]
+name = 'devices'
+from = { listener = 'mqtt', topic = 'in/#' }
+to = { weida = '/plant', topic = 'plant.{rest}' }";
+
+const TOPIC_AT_READER: &str = "out/plant/7";
+
+/// Runs a gateway at whose path every peer may do anything by a wildcard, and `key` by name.
+async fn gateway(key: &str, routes: &str) -> Gateway {
+    Gateway::run(&base_config(&format!(
+        "[store]\nmin_free_disk = '0B'
+        [[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:0'
+        [[acl]]\nlistener = 'weida'\nprincipals = ['peer:{key}']\npublish = ['/plant']
+        [[acl]]\nlistener = 'weida'\nprincipals = ['peer:*']\npublish = ['*']\nsubscribe = ['*']
+        [[route]]\nname = 'archive'\nfrom = {{ weida = '/plant' }}
+        to = {{ listener = 'mqtt', topic = 'out/{{topic}}' }}
+        {routes}"
+    )))
+    .await
+}
+
+struct Program {
+    runtime: Runtime,
+    tls: ClientTls,
+    key: String,
+}
+
+impl Program {
+    fn new() -> Self {
+        let identity = Identity::generate().unwrap();
+        Self {
+            runtime: Runtime::new(RuntimeConfig::default()).unwrap(),
+            key: identity.fingerprint().unwrap().to_string(),
+            tls: ClientTls::new(Trust::by_address()).with_identity(identity),
+        }
+    }
+
+    async fn pusher(&self, gateway: &Gateway) -> Pusher {
+        let pusher = self.runtime.pusher(self.tls.clone());
+        let url = format!("{}/plant", gateway.weida);
+        pusher.connect(&url).await.unwrap();
+        pusher
+    }
+}
+
+async fn push(pusher: &Pusher, payload: &str) -> weida::Result<()> {
+    let meta = TransferMeta::default().with_topic("plant.7");
+    let confirmed = timeout(TIMEOUT, pusher.send_confirmed(meta, payload));
+    confirmed.await.unwrap()
+}
+
+async fn archive(gateway: &Gateway) -> Client {
+    let mut client = Client::connect(gateway.mqtt_port, "archive").await;
+    client.subscribe("out/#").await;
+    client
+}
+
+async fn push_to_archive(pusher: &Pusher, archive: &mut Client, payload: &str) {
+    let (pushed, received) = tokio::join!(
+        push(pusher, payload),
+        archive.acknowledge_next(TOPIC_AT_READER)
+    );
+    pushed.unwrap();
+    assert_eq!(received, payload);
+}
+
+async fn send_from_device(gateway: &Gateway, topic: &str, payload: &[u8]) -> Client {
+    let mut device = Client::connect(gateway.mqtt_port, "device").await;
+    let body = [&encode_string(topic), &[0, 1][..], payload].concat();
+    device.send(&packet(0x32, &body)).await;
+    device.expect_bytes(&puback(1)).await;
+    device
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn named_peer_reaches_the_routes_and_peers_that_read_the_path() {
+    let [named, other] = [(); 2].map(|()| Program::new());
+    let only_named = format!("when = \"principal == 'peer:{}'\"\n{WRITER}", named.key);
+    let gateway = gateway(&named.key, &only_named).await;
+    gateway.stdout_of("check --strict");
+    let mut archive = archive(&gateway).await;
+    let subscriber = other.runtime.subscriber(other.tls.clone());
+    subscriber.subscribe("plant.#").await.unwrap();
+    let url = format!("{}/plant", gateway.weida);
+    subscriber.connect(&url).await.unwrap();
+    let status = "/api/v1/status";
+    gateway.wait_for_page(status, "\"peers\":1", TIMEOUT).await;
+
+    push(&other.pusher(&gateway).await, "x").await.unwrap_err();
+    let pusher = named.pusher(&gateway).await;
+    for payload in ["1", "2", "3"] {
+        push_to_archive(&pusher, &mut archive, payload).await;
+        let copy = timeout(TIMEOUT, subscriber.recv()).await.unwrap().unwrap();
+        let producer = copy.meta().producer().unwrap().unverified().to_string();
+        assert_eq!(producer, named.key);
+        assert_eq!(copy.collect(8).await.unwrap(), payload.as_bytes());
+    }
+    let writers = &gateway.get("status").await["paths"][0]["writers"];
+    assert_eq!(*writers, json!(["devices", "peers@plant"]));
+    gateway.assert_counters_balance().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_gateway_writes_over_its_link() {
+    let hub = gateway(&Program::new().key, WRITER).await;
+    let site = Gateway::run(&base_config(&format!(
+        "[store]\nmin_free_disk = '0B'
+        [[route]]\nname = 'up'\nfrom = {{ listener = 'mqtt', topic = 'plant/#' }}
+        to = {{ weida = '{}/plant' }}",
+        hub.weida
+    )))
+    .await;
+    let key = site.get("status").await["fingerprint"].clone();
+    let rule = format!(
+        "principals = ['peer:{}', 'peer:sha256",
+        key.as_str().unwrap()
+    );
+    hub.reload_with("principals = ['peer:sha256", &rule).await;
+    let mut archive = archive(&hub).await;
+    let (_, received) = tokio::join!(
+        send_from_device(&site, "plant/7", b"1"),
+        archive.acknowledge_next(TOPIC_AT_READER)
+    );
+    assert_eq!(received, "1");
+    let sessions = hub.get("sessions?listener=weida&sort=messages").await;
+    assert_eq!(sessions["items"][0]["sent_messages"], 1, "{sessions}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_reload_adds_the_first_writer_or_removes_the_last() {
+    let program = Program::new();
+    let gateway = gateway(&program.key, &format!("{WRITER}\nenabled = false")).await;
+    let mut archive = archive(&gateway).await;
+    let pusher = program.pusher(&gateway).await;
+    for _ in 0..2 {
+        push_to_archive(&pusher, &mut archive, "alone").await;
+        gateway
+            .reload_with("enabled = false", "enabled = true")
+            .await;
+        push_to_archive(&pusher, &mut archive, "shared").await;
+        let (_, received) = tokio::join!(
+            send_from_device(&gateway, "in/7", b"device"),
+            archive.acknowledge_next(TOPIC_AT_READER)
+        );
+        assert_eq!(received, "device");
+        gateway
+            .reload_with("enabled = true", "enabled = false")
+            .await;
+    }
+    push_to_archive(&pusher, &mut archive, "alone").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tap_of_a_path_shows_all_writers_with_the_topics_there() {
+    let program = Program::new();
+    let gateway = gateway(&program.key, &format!("when = 'false'\n{WRITER}")).await;
+    let mut tap = gateway.command("tap /plant --topic plant.7 --json -n 2");
+    let mut tap = tap
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut notes = BufReader::new(tap.stderr.take().unwrap()).lines();
+    assert!(notes.any(|line| line.unwrap().contains("tapping /plant")));
+
+    send_from_device(&gateway, "in/8", b"other topic").await;
+    send_from_device(&gateway, "in/7", b"1").await;
+    push(&program.pusher(&gateway).await, "2").await.unwrap();
+    let printed = String::from_utf8(tap.wait_with_output().unwrap().stdout).unwrap();
+    let summary = |line| {
+        let record: Value = serde_json::from_str(line).unwrap();
+        let input = &record["input"];
+        json!([record["writer"], input["topic"], input["payload"]])
+    };
+    let expected = json!([["devices", "plant.7", "1"], ["peers@plant", "plant.7", "2"]]);
+    assert_eq!(Value::from_iter(printed.lines().map(summary)), expected);
+
+    let unknown = gateway.command("tap /plnat").output().unwrap();
+    assert!(String::from_utf8_lossy(&unknown.stderr).contains("/plnat"));
+    assert!(!unknown.status.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn route_test_follows_a_message_through_paths_to_each_reader() {
+    let routes = format!(
+        "{WRITER}\ntransform = 'json.temp'
+        [[route]]\nname = 'eights'\nfrom = {{ weida = '/plant', topic = 'plant.8' }}
+        to = {{ listener = 'mqtt', topic = 'eights' }}
+        [[route]]\nname = 'hot'\nfrom = {{ weida = '/plant' }}\nwhen = 'json > 30'
+        to = {{ weida = '/alarms', topic = 'hot' }}
+        [[route]]\nname = 'pager'\nfrom = {{ weida = '/alarms' }}
+        to = {{ listener = 'mqtt', topic = 'pager/{{topic}}' }}"
+    );
+    let gateway = gateway(&Program::new().key, &routes).await;
+    let test = r#"routes test devices -t in/7 -m {"temp":35}"#;
+    for options in ["--json", "--json --running"] {
+        let printed = gateway.stdout_of(&format!("{test} {options}"));
+        let result: Value = serde_json::from_str(&printed).unwrap();
+        let summary = |reader: &Value| json!([reader["route"], reader["result"], reader["name"]]);
+        let readers = result["readers"].as_array().unwrap();
+        let all = readers.iter().chain([&readers[2]["readers"][0]]);
+        let expected = json!([
+            ["archive", "sent", TOPIC_AT_READER],
+            ["eights", "no-match", null],
+            ["hot", "sent", "hot"],
+            ["pager", "sent", "pager/hot"],
+        ]);
+        assert_eq!(Value::from_iter(all.map(summary)), expected);
+        assert_eq!(readers[0]["output"]["payload"], "35");
+    }
+    let printed = gateway.stdout_of(test);
+    assert!(
+        printed.contains("\n    reader pager: would be delivered\n"),
+        "{printed}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_are_sorted_by_what_their_clients_have_sent() {
+    let program = Program::new();
+    let gateway = gateway(&program.key, &format!("when = 'false'\n{WRITER}")).await;
+    let pusher = program.pusher(&gateway).await;
+    for _ in 0..3 {
+        push(&pusher, "1").await.unwrap();
+    }
+    let _device = send_from_device(&gateway, "in/7", &[b'x'; 5000]).await;
+    let listed = || async { gateway.get("sessions").await["items"].get(1).cloned() };
+    eventually_some(listed, TIMEOUT).await.unwrap();
+    for (order, protocol, field, value) in [
+        ("messages", "weida", "sent_messages", 3),
+        ("bytes", "mqtt", "sent_bytes", 5000),
+    ] {
+        let page = gateway.get(&format!("sessions?sort={order}&limit=1")).await;
+        let printed = gateway.stdout_of(&format!("sessions --sort {order} --json"));
+        let printed: Value = serde_json::from_str(&printed).unwrap();
+        for first in [&page["items"][0], &printed["sessions"][0]] {
+            assert_eq!(first["protocol"], protocol);
+            assert_eq!(first[field], value);
+        }
+    }
+}
