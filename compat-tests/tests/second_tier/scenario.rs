@@ -15,6 +15,7 @@ mod durable_links;
 mod endurance;
 mod fidelity;
 mod first_steps;
+mod guides;
 mod home_assistant;
 mod identity;
 mod killed;

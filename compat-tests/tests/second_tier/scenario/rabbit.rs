@@ -154,6 +154,7 @@ async fn outages_prefetch_and_multi_hop_chain() {
     crate::scenario::broker_scenarios::full_routes_survive_an_outage(&queues).await;
     operations::prefetch_of_one_is_never_exceeded(&harness, &client).await;
     operations::default_queues_follow_routes_that_swap_names(&harness, &client).await;
+    crate::scenario::guides::requests_are_answered_in_a_private_queue(&harness.rabbit).await;
     crate::scenario::nats::whole_chain_keeps_order_and_headers(&harness.rabbit).await;
 }
 
