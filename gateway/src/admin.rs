@@ -247,8 +247,8 @@ impl Drop for AdminServer {
     }
 }
 
-/// Returns the endpoints that show states and counters to an anonymous caller, and everything to the
-/// role `view`.
+/// Returns the endpoints that show states and counters to an anonymous caller, and everything to
+/// the role `view`.
 fn summary_endpoints() -> Router<Arc<GatewayState>> {
     let reduced = |handler: MethodRouter<Arc<GatewayState>>, summary: &'static Summary| {
         handler.layer(from_fn_with_state(summary, summary::apply))

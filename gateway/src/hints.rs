@@ -6,8 +6,8 @@
 //! command does not get this gateway's options.
 //!
 //! Only remedies and help texts are completed, and each value in their commands is a [`word`]. An
-//! error or a log field can quote a client or a server, whose text must not become a command that is
-//! ready to paste. A message that names a command builds it with [`command`].
+//! error or a log field can quote a client or a server, whose text must not become a command that
+//! is ready to paste. A message that names a command builds it with [`command`].
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -82,8 +82,8 @@ pub(crate) fn sudo_prefix() -> &'static str {
     CURRENT.read().sudo_prefix()
 }
 
-/// Quotes a value for a command. The result has nothing that could end the command's backticks, or be
-/// taken for its `--config`.
+/// Quotes a value for a command. The result has nothing that could end the command's backticks, or
+/// be taken for its `--config`.
 pub(crate) fn word(value: &str) -> String {
     let is_safe = |symbol| symbol != '`' && is_printable(symbol);
     if value.chars().all(is_safe) && !value.contains(CONFIG_OPTION) {
@@ -97,8 +97,8 @@ pub(crate) fn word(value: &str) -> String {
     format!("$'{}'", String::from_iter(value.bytes().map(escape)))
 }
 
-/// Under `bridge`, replaces each unambiguous key of a configuration file in a message with its flag,
-/// or points to `--print`.
+/// Under `bridge`, replaces each unambiguous key of a configuration file in a message with its
+/// flag, or points to `--print`.
 pub(crate) fn explain(text: &str) -> Cow<'_, str> {
     CURRENT.read().explain(text.into())
 }

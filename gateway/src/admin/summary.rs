@@ -1,8 +1,8 @@
 //! Reduces a response to states and counters for a caller without credentials.
 //!
 //! Any text can hold a secret: a key in an expression, or a payload that a server has quoted. So a
-//! text is left out unless a [`Summary`] names its field, which also holds for fields that are added
-//! later.
+//! text is left out unless a [`Summary`] names its field, which also holds for fields that are
+//! added later.
 
 use axum::body::to_bytes;
 use axum::extract::{Request, State};
@@ -16,11 +16,11 @@ use super::access::Caller;
 /// The fields of an object, or of each object in a list, that remain besides numbers and booleans.
 #[derive(Debug)]
 pub(super) struct Summary {
-    /// The fields that remain whole: the gateway's own words, and names of routes, brokers, listeners
-    /// and queues.
+    /// The fields that remain whole: the gateway's own words, and names of routes, brokers,
+    /// listeners and queues.
     whole: &'static [&'static str],
     /// The fields that are reduced in turn.
-    nested: &'static [(&'static str, &'static Summary)],
+    nested: &'static [(&'static str, &'static Self)],
 }
 
 pub(super) static STATUS: Summary = Summary {

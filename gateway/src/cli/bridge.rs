@@ -92,8 +92,8 @@ pub(super) struct Arguments {
     /// `~/.local/state/weida-gateway`, that is derived from the arguments.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Listen address for the dashboard and metrics. The dashboard's token is in the state directory.
-    /// Default: a free port on 127.0.0.1.
+    /// Listen address for the dashboard and metrics. The dashboard's token is in the state
+    /// directory. Default: a free port on 127.0.0.1.
     #[arg(long, value_name = "ADDR")]
     admin: Option<SocketAddr>,
     /// Listen address for a path in --from or --to. Anyone who can reach it can use the path.

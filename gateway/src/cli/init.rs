@@ -55,7 +55,8 @@ pub(super) struct Arguments {
     #[arg(long = listener_flag(), value_name = "ADDR", help = listener_help())]
     serve: Option<SocketAddr>,
     /// Listen address for weida peers. If a broker has a login, they need the key that `init`
-    /// creates. Otherwise any peer that can reach it can use the routes. Implies --join. Default: 127.0.0.1:7443.
+    /// creates. Otherwise any peer that can reach it can use the routes. Implies --join. Default:
+    /// 127.0.0.1:7443.
     #[arg(long, value_name = "ADDR")]
     weida: Option<SocketAddr>,
     /// Listen address for the dashboard, admin API and metrics. Default: 127.0.0.1:7480.
@@ -322,7 +323,8 @@ impl GeneratedConfig {
         file
     }
 
-    /// Writes the password files, the clients' logins, the admin token (unless it exists) and the configuration.
+    /// Writes the password files, the clients' logins, the admin token (unless it exists) and the
+    /// configuration.
     fn write(mut self) -> Result<Self, Exit> {
         for (name, password) in std::mem::take(&mut self.passwords) {
             let Some(index) = self

@@ -1,7 +1,8 @@
 //! Lets root change the store of a gateway that runs as another user.
 //!
-//! That user can replace any name in the data folder with a link at any moment. So root becomes that
-//! user before it writes there, and the kernel then allows only what the gateway may do itself.
+//! That user can replace any name in the data folder with a link at any moment. So root becomes
+//! that user before it writes there, and the kernel then allows only what the gateway may do
+//! itself.
 
 use std::fs::Metadata;
 use std::io;

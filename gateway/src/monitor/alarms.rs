@@ -350,8 +350,8 @@ impl GatewayState {
         alarms
     }
 
-    /// Replaces each subject that is neither a fixed word nor the name of a route, broker, listener or
-    /// queue. Others name a client, a site, a file or a server.
+    /// Replaces each subject that is neither a fixed word nor the name of a route, broker, listener
+    /// or queue. Others name a client, a site, a file or a server.
     pub(crate) fn hide_private_subjects(&self, alarms: &mut [Alarm]) {
         if alarms.is_empty() {
             return;

@@ -43,8 +43,9 @@ impl GatewayState {
         Ok(text)
     }
 
-    /// Like [`render_metrics`](Self::render_metrics), for a caller without credentials. It leaves out
-    /// the series of sites, and the subjects of alarms that are [private](Self::hide_private_subjects).
+    /// Like [`render_metrics`](Self::render_metrics), for a caller without credentials. It leaves
+    /// out the series of sites, and the subjects of alarms that are
+    /// [private](Self::hide_private_subjects).
     pub(crate) fn render_public_metrics(&self) -> Result<String, fmt::Error> {
         let mut alarms = self.alarms();
         self.hide_private_subjects(&mut alarms);

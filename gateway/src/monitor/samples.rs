@@ -156,7 +156,7 @@ impl Monitor {
         match &status.reason {
             Some(reason) if is_stuck(status.state) => {
                 let unchanged = sample.filter(|sample| sample.state == status.state);
-                let since = status.since.or(unchanged.map(|sample| sample.state_since));
+                let since = status.since.or_else(|| Some(unchanged?.state_since));
                 let age = now.saturating_duration_since(since.unwrap_or(now));
                 Some(LastError::new(reason, age))
             }

@@ -170,12 +170,6 @@ impl Envelope {
         self.expires_at.into_iter().chain(self.deliver_by).min()
     }
 
-    /// Returns since when the gateway has held the message, which can be before its start.
-    pub(crate) fn held_since(&self) -> Instant {
-        let first = self.received_at.checked_sub(self.prior_age);
-        first.unwrap_or(self.received_at)
-    }
-
     /// Returns whether the message has expired at `now`.
     #[must_use]
     pub fn is_expired(&self, now: Instant) -> bool {

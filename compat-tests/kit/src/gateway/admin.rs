@@ -15,7 +15,8 @@ use crate::{TIMEOUT, eventually_some};
 const SOCKETS: [&str; 2] = ["data/admin.sock", "admin.sock"];
 
 impl GatewayBuilder {
-    /// Like [`Gateway::try_request`], over the admin socket of whichever gateway runs in the folder.
+    /// Like [`Gateway::try_request`], over the admin socket of whichever gateway runs in the
+    /// folder.
     ///
     /// # Errors
     ///

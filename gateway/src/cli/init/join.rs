@@ -350,7 +350,8 @@ pub(super) fn add_peer_listener(
     let (principal, comment) = if generated.has_broker_login() {
         let (key, file) = generated.create_client_key()?;
         generated.logins.notes.push(format!(
-            "weida peers at {address} need the key in {file}; to admit another, add it to their [[acl]]"
+            "weida peers at {address} need the key in {file}; to admit another, add it to \
+             their [[acl]]"
         ));
         (
             format!("peer:{key}"),

@@ -1,7 +1,7 @@
 //! The key and the password that `init` creates for the gateway's clients.
 //!
-//! The routes act with the gateway's login at a broker. A listener that admitted everyone would lend
-//! that login to every user of the machine.
+//! The routes act with the gateway's login at a broker. A listener that admitted everyone would
+//! lend that login to every user of the machine.
 
 use weida::{Fingerprint, Identity};
 use weida_login::passwd::PasswordFile;

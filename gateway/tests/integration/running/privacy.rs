@@ -67,7 +67,8 @@ async fn admin_address_shows_only_names_states_and_counters_without_a_token() {
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let tables = marked_tables(server.local_addr().unwrap());
     let reject = axum::Router::new().fallback(async || (StatusCode::BAD_REQUEST, MARKER));
-    let server = tokio::spawn(axum::serve(server, reject).into_future());
+    let mut servers = tokio::task::JoinSet::new();
+    servers.spawn(axum::serve(server, reject).into_future());
     let password_file = format!("{MARKER}.password");
     let hub = Hub::run_with(&tables, |gateway| {
         gateway.write(&password_file, MARKER);
@@ -161,7 +162,6 @@ async fn admin_address_shows_only_names_states_and_counters_without_a_token() {
         metrics.contains(alarm) && metrics.ends_with("# EOF\n"),
         "{metrics}"
     );
-    server.abort();
 }
 
 #[test]
@@ -201,8 +201,9 @@ fn owners(path: &Path) -> BTreeSet<u32> {
 
 #[test]
 fn root_restores_as_the_owner_of_the_data_folder() {
-    // Only root can give files away, and other users stay who they are.
-    if !rustix::process::geteuid().is_root() {
+    // Only root can give a file away, and other users stay who they are.
+    let trial = tempfile::NamedTempFile::new().unwrap();
+    if chown(trial.path(), Some(SERVICE_USER), None).is_err() {
         return;
     }
     let mut gateway = BlockingGateway::run(MQTT);

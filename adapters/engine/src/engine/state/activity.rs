@@ -198,7 +198,7 @@ impl RouteCore {
             .entries
             .iter()
             .filter(|(_, entry)| entry.state != State::Held)
-            .map(|(_, entry)| entry.envelope.held_since());
+            .map(|(_, entry)| self.backlog.arrival_of(&entry.envelope));
         in_memory.chain(self.backlog.oldest()).min()
     }
 

@@ -91,8 +91,8 @@ impl Outage {
         self.is_written
     }
 
-    /// Returns the alarm and the start of the part that the history lacks, if the outage has gone on
-    /// after a restart, and has lasted at least `min_seconds` in all.
+    /// Returns the alarm and the start of the part that the history lacks, if the outage has gone
+    /// on after a restart, and has lasted at least `min_seconds` in all.
     pub(super) fn into_unrecorded(
         self,
         min_seconds: u64,

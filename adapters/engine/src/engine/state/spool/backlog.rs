@@ -24,6 +24,8 @@ pub(crate) struct Backlog {
     credit: u32,
     /// The approximate arrival time of the oldest message.
     oldest: Instant,
+    /// When the route was created.
+    created_at: Instant,
     /// A Misra-Gries summary: each count is a lower bound. A slot with a count of 0 is free.
     senders: [SenderCount; MAX_SENDERS],
 }
@@ -43,6 +45,7 @@ impl Backlog {
             bytes: contents.bytes,
             at_last_delivery: (contents.messages, contents.bytes),
             oldest: now,
+            created_at: now,
             senders: Default::default(),
         }
     }
@@ -63,6 +66,16 @@ impl Backlog {
 
     pub(crate) fn oldest(&self) -> Option<Instant> {
         (self.messages > 0).then_some(self.oldest)
+    }
+
+    /// Returns when a message arrived, which for one of an earlier run is before `received_at`.
+    pub(crate) fn arrival_of(&self, envelope: &Envelope) -> Instant {
+        // The prior age of a new message is its time in a stream, and no wait in this route.
+        if envelope.received_at > self.created_at {
+            return envelope.received_at;
+        }
+        let arrival = envelope.received_at.checked_sub(envelope.prior_age);
+        arrival.unwrap_or(envelope.received_at)
     }
 
     pub(crate) const fn set_oldest(&mut self, arrival: Instant) {
@@ -106,7 +119,7 @@ impl Backlog {
     /// Counts a message that has left memory.
     pub(crate) fn add(&mut self, envelope: &Envelope, sender: Sender) {
         if self.messages == 0 {
-            self.oldest = envelope.held_since();
+            self.oldest = self.arrival_of(envelope);
         }
         self.messages += 1;
         self.bytes += envelope.spooled_bytes();
@@ -127,7 +140,7 @@ impl Backlog {
     pub(crate) fn remove(&mut self, envelope: &Envelope, sender: Sender) {
         self.messages = self.messages.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(envelope.spooled_bytes());
-        self.oldest = envelope.held_since();
+        self.oldest = self.arrival_of(envelope);
         if let Some(count) = self.count_of(sender) {
             count.messages -= 1;
         }
