@@ -70,14 +70,18 @@ pub fn decode_checking(
     Ok(text)
 }
 
-/// Decodes a secret from a file, a variable or a pipe. Line breaks at its end are not part of it.
+/// Decodes a secret from a file, a variable or a pipe. The line break and any blank lines at its end
+/// are not part of it, but spaces in its last line are.
 ///
 /// # Errors
 ///
 /// Fails if it has invalid bytes.
 pub fn decode_secret(bytes: &[u8]) -> Result<String, NotUtf8> {
     let mut text = decode(bytes)?.into_owned();
-    text.truncate(text.trim_end_matches(['\r', '\n']).len());
+    let last_word_end = text.trim_end().len();
+    if let Some(offset) = text[last_word_end..].find(['\r', '\n']) {
+        text.truncate(last_word_end + offset);
+    }
     Ok(text)
 }
 
@@ -115,7 +119,7 @@ mod tests {
 
     #[test]
     fn secret_keeps_its_spaces_and_inner_line_breaks() {
-        assert_eq!(decode_secret(b" a\nb \r\n\r\n").unwrap(), " a\nb ");
+        assert_eq!(decode_secret(b" a\nb \r\n \r\n").unwrap(), " a\nb ");
     }
 
     #[test]
