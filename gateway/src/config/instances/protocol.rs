@@ -12,22 +12,24 @@ pub(super) fn usual_schemes(adapter: &AnyAdapter) -> &'static [UrlScheme] {
     adapter.setup.map(|setup| setup.schemes).unwrap_or_default()
 }
 
-/// Returns whether a scheme or protocol asks for TLS, as `SASL_SSL`, `mqtt+tls` and `tcps` do.
-fn names_tls(name: &str) -> bool {
+/// Returns whether a scheme or protocol asks for TLS, as `SASL_SSL`, `tcp+tls` and `tcps` do.
+fn names_tls(name: &str, adapters: &[&AnyAdapter]) -> bool {
     let name = name.to_ascii_lowercase();
-    let has_suffix = name.ends_with('s') && !matches!(&*name, "nats" | "ws");
+    let mut known = adapters.iter().copied().flat_map(usual_schemes);
+    let is_plain = name == "ws" || known.any(|usual| usual.written == name && !usual.tls);
+    let has_suffix = name.ends_with('s') && !is_plain;
     has_suffix || name.contains("ssl") || name.contains("tls")
 }
 
 /// Returns whether a table asks for TLS, in the gateway's way or in that of a client library.
-fn wants_tls(section: &Section) -> bool {
+fn wants_tls(section: &Section, adapters: &[&AnyAdapter]) -> bool {
     let json = section.to_json();
     let is_set = |key: &&str| json.get(key).is_some_and(|value| *value != false);
     let urls = section.texts("url").into_iter();
     let schemes = urls.filter_map(|url| Some(url.split_once("://")?.0));
     let keys = ["protocol", "security_protocol", "security.protocol"];
     let mut names = schemes.chain(keys.into_iter().filter_map(|key| section.text(key)));
-    ["tls", "ssl", "use_tls"].iter().any(is_set) || names.any(names_tls)
+    ["tls", "ssl", "use_tls"].iter().any(is_set) || names.any(|name| names_tls(name, adapters))
 }
 
 /// Returns the scheme to suggest in place of `usual`: its protocol's TLS scheme, if the table asks
@@ -37,7 +39,8 @@ pub(super) fn keeping_tls<'a>(
     section: &Section,
     adapters: impl IntoIterator<Item = &'a AnyAdapter>,
 ) -> &'static UrlScheme {
-    if !wants_tls(section) {
+    let adapters = Vec::from_iter(adapters);
+    if !wants_tls(section, &adapters) {
         return usual;
     }
     let families = adapters.into_iter().map(usual_schemes);
@@ -81,7 +84,7 @@ pub(super) fn select_adapter<'a>(
         similar
     };
     let mut help = format!("write {}", protocol_choices(&choices));
-    if role == RoleKind::Listener && names_tls(protocol) && !section.has("tls") {
+    if role == RoleKind::Listener && names_tls(protocol, &choices) && !section.has("tls") {
         help += "; for TLS, add a `tls` table";
     }
     let message = format!("this build has no protocol {protocol:?}");
@@ -225,8 +228,8 @@ fn report_unknown_scheme(
     let schemes = brokers.iter().flat_map(|adapter| adapter.schemes).copied();
     let mut schemes: Vec<&str> = schemes.filter(|scheme| seen.insert(*scheme)).collect();
     let all = schemes.join("://`, `");
-    if scheme.is_some_and(names_tls) {
-        schemes.retain(|known| names_tls(known));
+    if scheme.is_some_and(|scheme| names_tls(scheme, brokers)) {
+        schemes.retain(|known| names_tls(known, brokers));
     }
     let help = match scheme.and_then(|scheme| nearest(scheme, schemes)) {
         _ if scheme == Some("weida") => {

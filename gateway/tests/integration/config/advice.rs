@@ -523,6 +523,7 @@ fn suggested_address_keeps_tls() {
             "kafkas://b:9092",
         ),
         ("host = 'h'\nport = 1883\ntls = true", "mqtts://h:1883"),
+        ("url = 'NATS://h:4222'", "nats://h:4222"),
         ("url = 'natss://h'", "a scheme of this build"),
     ] {
         let found = diagnostics(check(&format!("[[broker]]\nname = 'b'\n{keys}")));
