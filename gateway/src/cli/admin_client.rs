@@ -18,7 +18,7 @@ use super::http::{self, AdminEndpoint, Headers, HttpError, HttpResponse, Method,
 use super::ports::reachable;
 use super::{CONNECTION_OPTIONS, Exit, GlobalArgs, config_input, serving, terminal};
 use crate::admin::recipient;
-use crate::config::{AdminLocation, Secret, admin_location, token_digest};
+use crate::config::{AdminLocation, admin_location};
 use crate::hints;
 
 /// The arguments that select a gateway.
@@ -130,7 +130,7 @@ impl AdminClient {
     /// Creates a client for the gateway of `file`. Only `[admin]` and `[gateway]` must be valid.
     fn of_file(file: PathBuf, tls: &TlsFiles) -> Result<Self, Exit> {
         let admin = admin_location(&config_input(file.clone()));
-        let token = admin.token.as_ref().and_then(client_token);
+        let token = admin.token.as_ref().and_then(serving::client_token);
         let own_file = if admin.overrides_data_dir {
             None
         } else {
@@ -383,15 +383,6 @@ fn read_token(file: &Path) -> Result<Zeroizing<String>, Exit> {
             &"the token must be one line of printable ASCII characters without spaces",
         ))
     }
-}
-
-/// Returns `admin.token` if it is a plain token. Returns `None` if it holds token digests, which a
-/// client cannot authenticate with.
-pub(super) fn client_token(token: &Secret) -> Option<Zeroizing<String>> {
-    let mut bytes = token.expose().bytes();
-    let is_token =
-        token_digest(token).is_none() && bytes.all(|byte| byte.is_ascii_graphic() && byte != b':');
-    is_token.then(|| Zeroizing::new(token.expose().to_owned()))
 }
 
 /// Returns the admin socket if it accepts a connection, and otherwise the admin address.

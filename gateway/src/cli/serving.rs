@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use rand::RngExt as _;
 use weida_engine::config::{Context, Secret};
 use weida_net::percent_encode;
+use zeroize::Zeroizing;
 
-use super::admin_client::client_token;
 use super::ports::reachable;
-use crate::config::{self, IMAGE_VARIABLE, SYSTEM_FILE};
+use crate::config::{self, IMAGE_VARIABLE, SYSTEM_FILE, token_digest};
 use crate::hints;
 
 /// The name of the admin token's file, beside the configuration.
@@ -70,6 +70,15 @@ pub(super) fn ensure_token(folder: &Path) -> io::Result<()> {
     file.as_file().sync_all()?;
     file.persist_noclobber(path)?;
     Ok(())
+}
+
+/// Returns `admin.token` if it is a plain token. Returns `None` if it holds token digests, which a
+/// client cannot authenticate with.
+pub(super) fn client_token(token: &Secret) -> Option<Zeroizing<String>> {
+    let mut bytes = token.expose().bytes();
+    let is_token =
+        token_digest(token).is_none() && bytes.all(|byte| byte.is_ascii_graphic() && byte != b':');
+    is_token.then(|| Zeroizing::new(token.expose().to_owned()))
 }
 
 /// Returns the lines that lead to the dashboard at `address`.

@@ -4,10 +4,11 @@ use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
 
-use crate::cli::admin_client::{AdminArgs, AdminClient, client_token};
+use crate::cli::admin_client::{AdminArgs, AdminClient};
 use crate::cli::file_changes::running_settings;
 use crate::cli::http::Method;
 use crate::cli::ports::reachable;
+use crate::cli::serving::client_token;
 use crate::cli::{Exit, GlobalArgs, terminal};
 use crate::config::{Config, needs_restart};
 
