@@ -51,7 +51,8 @@ async fn killing_stream_leaders_loses_no_message() {
         let out = &out;
         let sends = stream::iter(0..MESSAGES).for_each_concurrent(32, |number| async move {
             let payload = format!("{round}-{number}");
-            let message = envelope("out.x", payload.clone());
+            // Messages of one key would be stored again if they had overtaken a lost one.
+            let message = envelope(&format!("out.{payload}"), payload.clone());
             client.stream_publish_with_retry("in.x", &payload).await;
             while push(out, message.clone()).await != Outcome::Accepted {
                 sleep(Duration::from_millis(20)).await;
