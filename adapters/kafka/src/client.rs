@@ -27,7 +27,8 @@ use krafka::__private::{kafka_metadata, kafka_pool};
 use krafka::error::ErrorCode;
 use krafka::{BrokerInfo, Kafka, KrafkaError};
 pub(crate) use krafka::{
-    ConsumerRecord, KrafkaError as ClientError, Record, Result as ClientResult, TopicInfo,
+    ConsumerRecord, KrafkaError as ClientError, Record, Result as ClientResult, TimestampType,
+    TopicInfo,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use krafka::TimestampType;
 use tokio::time::Instant;
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
@@ -20,7 +19,7 @@ use weida_engine::{
     WEIDA,
 };
 
-use crate::client::{ConsumerRecord, Record};
+use crate::client::{ConsumerRecord, Record, TimestampType};
 use crate::topic::KAFKA;
 
 const CONTENT_TYPE: &str = "content-type";

@@ -311,8 +311,6 @@ fn session(
     table.text("mqtt.version", version);
     if scope.enabled("cleansession")?.is_some() {
         table.set("mqtt.clean_start", true);
-    } else if version == "5" {
-        table.text("mqtt.session_expiry", "365d");
     }
     let keep_alive = scope.number("keepalive_interval")?.unwrap_or(60);
     table.text(

@@ -82,8 +82,8 @@ pub struct RouteOptions {
     /// How long a message may stay in the gateway. The default is 10 s for requests and with
     /// `delivery = "at-most-once"`. Other messages do not expire. A protocol's reference page may
     /// state other defaults. An explicit value counts all time from the message's arrival: outages,
-    /// pauses, restarts, queues and the next gateway. From JetStream, and from Kafka with
-    /// `LogAppendTime`, it counts from the time at which the server stored the message.
+    /// pauses, restarts, queues and the next gateway. Where a stream's server states when it stored
+    /// a message, it counts from then.
     pub timeout: Option<Time<1, YEAR>>,
     /// The confirmation that the destination must give before the source is acknowledged. The
     /// default is `receipt`. For a weida peer it is `accepted`, and for a destination without
