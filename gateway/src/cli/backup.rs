@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::OFlags;
 use tempfile::TempDir;
-use weida_store::is_store_file;
+use weida_store::is_needed_to_open;
 
 use super::ownership::Owner;
 use super::{Exit, terminal};
@@ -130,7 +130,7 @@ fn open_files(folder: &Path) -> io::Result<Vec<(OsString, File)>> {
     let mut files = Vec::new();
     for entry in folder.read_dir()? {
         let name = entry?.file_name();
-        if name == FINGERPRINT_FILE || is_store_file(&name.to_string_lossy()) {
+        if name == FINGERPRINT_FILE || is_needed_to_open(&name.to_string_lossy()) {
             let file = options.open(folder.join(&name))?;
             files.push((name, file));
         }
@@ -200,5 +200,30 @@ impl Backup {
              Put the original key and `gateway.id` back before you start it",
             config.settings.identity.key_file.display()
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use weida_store::{Directory, Import, Options};
+
+    use super::*;
+
+    #[test]
+    fn copy_of_an_interrupted_backup_does_not_open() {
+        let backup = tempfile::tempdir().unwrap();
+        let directory = Arc::new(Directory::new(backup.path()));
+        let mut import = Import::begin(directory, Options::default(), || Ok(())).unwrap();
+        import.put([(&b"key"[..], &b"value"[..])]).unwrap();
+        drop(import);
+
+        let copy = tempfile::tempdir().unwrap();
+        for (name, mut file) in open_files(backup.path()).unwrap() {
+            let mut target = File::create_new(copy.path().join(name)).unwrap();
+            io::copy(&mut file, &mut target).unwrap();
+        }
+        assert!(Snapshot::open(copy.path()).is_err());
     }
 }

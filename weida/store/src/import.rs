@@ -14,6 +14,14 @@ pub fn is_store_file(name: &str) -> bool {
     COPIES.contains(&name) || name == HEAD || SegmentName::parse(name).is_some()
 }
 
+/// Returns whether opening a store depends on this file, so that a copy of the folder must have it.
+///
+/// These are the [store's files](is_store_file), and the marker of an unfinished [`Import`].
+#[must_use]
+pub fn is_needed_to_open(name: &str) -> bool {
+    is_store_file(name) || name == INCOMPLETE
+}
+
 /// A replacement of a folder's contents. Until it has finished, opening the store fails with
 /// [`Error::Incomplete`].
 #[derive(Debug)]

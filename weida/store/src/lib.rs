@@ -42,7 +42,7 @@ mod writer;
 
 pub use fs::{Directory, File, FileSystem};
 pub use groups::{GroupOf, GroupSizes};
-pub use import::{Import, is_store_file};
+pub use import::{Import, is_needed_to_open, is_store_file};
 pub use reader::{Reader, Row, Summary, Usage};
 pub use writer::{Write, Writer};
 
