@@ -395,8 +395,10 @@ impl PreparedUpdate {
         context.reloaded.notify_waiters();
         self.shared.sites.configure(&self.peers, &self.acl);
         for listener in &self.listeners {
-            listener.acl().set_shared_paths(self.routes.shared_paths());
-            listener.configure(&self.acl, &self.peers, self.routes.publish_paths());
+            let published = self.routes.publish_paths();
+            let shared = self.routes.shared_paths();
+            listener.acl().set_shared_paths(shared, published);
+            listener.configure(&self.acl, &self.peers, published);
             listener.access().reload(&self.limits);
             tasks.extend(listener.serve_acl_queries(context));
         }

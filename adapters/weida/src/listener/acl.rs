@@ -170,9 +170,15 @@ impl ListenerAcl {
         self.0.rules.swap(Arc::clone(&rules)) != rules
     }
 
-    /// Sets the paths at which both routes and peers publish.
-    pub(crate) fn set_shared_paths(&self, paths: &HashSet<String>) {
-        self.0.shared_paths.store(Arc::new(paths.clone()));
+    /// Sets the `shared` paths, at which both routes and peers publish.
+    ///
+    /// A path stays shared while it is among the `published` ones. After a reload has removed the rule
+    /// that names it, the peers' route still takes what is queued, and must not admit a wildcard.
+    pub(crate) fn set_shared_paths(&self, shared: &HashSet<String>, published: &[String]) {
+        let previous = self.0.shared_paths.load_full();
+        let kept = published.iter().filter(|path| previous.contains(*path));
+        let paths: HashSet<String> = kept.chain(shared).cloned().collect();
+        self.0.shared_paths.store(Arc::new(paths));
     }
 
     /// Counts a rejected operation.
@@ -519,9 +525,21 @@ mod tests {
             ("peer:*", "publish = ['*']"),
             (&named, "publish = ['/plant']"),
         ]);
-        acl.set_shared_paths(&HashSet::from(["/plant".to_owned()]));
+        let published = ["/plant".to_owned()];
+        acl.set_shared_paths(&HashSet::from(published.clone()), &published);
         assert!(acl.can_publish(key(1), "/plant") && !acl.can_publish(key(2), "/plant"));
         assert!(acl.can_publish(key(2), "/in"));
+    }
+
+    #[test]
+    fn wildcard_applies_again_only_when_no_route_publishes() {
+        let acl = acl(&[("peer:*", "publish = ['*']")]);
+        let published = ["/plant".to_owned()];
+        acl.set_shared_paths(&HashSet::from(published.clone()), &published);
+        acl.set_shared_paths(&HashSet::new(), &published);
+        assert!(!acl.can_publish(key(1), "/plant"));
+        acl.set_shared_paths(&HashSet::new(), &[]);
+        assert!(acl.can_publish(key(1), "/plant"));
     }
 
     #[test]
