@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use weida_engine::adapter::{
-    Acks, Deletions, Flow, Origin, OwnPath, SinkCaps, SourceCaps, Support,
+    Acks, Deletions, Flow, Origin, OwnPath, PEER_WRITER_PREFIX, SinkCaps, SourceCaps, Support,
 };
 use weida_engine::config::{Diagnostic, Diagnostics, Severity, Size};
 use weida_engine::engine::RouteSettings;
@@ -117,13 +117,18 @@ fn resolve(
     let mut draft = with_origin(own, merge(&origins)?, scope);
     if own.is_reader() {
         let keys = Vec::from_iter(declared.iter().map(|writer| &writer.draft.options));
-        if declared.len() == writers.len() {
-            draft.options = paths::inherit_keys(&draft, &keys);
-        } else {
-            let without_peers = with_origin(own, merge(&self::origins(own, &declared))?, scope);
+        // Peers may also write to an earlier path.
+        let mut of_routes = origins.clone();
+        of_routes.retain(|(name, _)| !is_peer_writer(name));
+        if of_routes.len() < origins.len()
+            && let Some(origin) = merge(&of_routes)
+        {
+            let without_peers = with_origin(own, origin, scope);
             draft.options = paths::inherit_keys(&without_peers, &keys);
             draft.source.origin.dead_letter_overflow =
                 without_peers.source.origin.dead_letter_overflow;
+        } else {
+            draft.options = paths::inherit_keys(&draft, &keys);
         }
     }
     let templates = Templates::parse(&draft, out);
@@ -202,8 +207,13 @@ fn origins(route: &RouteDraft, feeders: &[&Resolved]) -> Vec<NamedOrigin> {
             let mut from = feeder.draft.clone();
             from.source.origin = origin.clone();
             let origin = cross_edge(&from, route, feeder.can_wait());
-            if origins.iter().all(|(_, known)| *known != origin) {
-                origins.push((name.clone(), origin));
+            match origins.iter().position(|(_, known)| *known == origin) {
+                None => origins.push((name.clone(), origin)),
+                // An origin has the peers' name only if no other route has it.
+                Some(index) if is_peer_writer(&origins[index].0) => {
+                    origins[index].0.clone_from(name);
+                }
+                Some(_) => {}
             }
         }
     }
@@ -211,6 +221,10 @@ fn origins(route: &RouteDraft, feeders: &[&Resolved]) -> Vec<NamedOrigin> {
         origins.push((route.name.clone(), route.source.origin.clone()));
     }
     origins
+}
+
+fn is_peer_writer(name: &RouteId) -> bool {
+    name.as_str().starts_with(PEER_WRITER_PREFIX)
 }
 
 fn merge(origins: &[NamedOrigin]) -> Option<Origin> {

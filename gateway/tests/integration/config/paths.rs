@@ -359,6 +359,17 @@ fn reader_loses_nothing_because_peers_may_write() {
 }
 
 #[test]
+fn reader_of_a_later_path_keeps_its_dead_letter_limits_if_peers_may_write() {
+    let routes = with_routes(&[(READ_NEXT, TO_B), (READ, WRITE_NEXT), (A, WRITE)]);
+    let [alone, shared] = ["*", "/p"].map(|path| {
+        let rule = with_rule(&format!("principals = ['peer:*']\npublish = ['{path}']"));
+        let (config, _) = load_with(&(routes.clone() + &rule), &[]).expect("at most warnings");
+        config.routes[0].dead_letter_bounds
+    });
+    assert_eq!(shared, alone);
+}
+
+#[test]
 fn path_that_the_acl_leaves_unused_is_reported_with_a_similar_one() {
     let writer = [(A, "weida = '/plnat'")];
     let queue = [(A, "weida = '/plnat', pattern = 'queue'")];
