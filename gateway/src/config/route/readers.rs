@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use weida_engine::config::Section;
 
 /// Returns the `[[route]]` tables, with `pattern = "subscribe"` in each source that has no pattern
-/// and names a path at which an enabled route publishes. Peers could not push to such a path.
+/// and names a path at which an enabled route publishes.
 pub(super) fn with_default_patterns(routes: &[Section]) -> Vec<Section> {
     let published: HashSet<&str> = routes
         .iter()
