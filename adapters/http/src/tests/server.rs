@@ -169,7 +169,7 @@ impl Webhook {
         let table = MemoryRouteTable::new();
         let max_in_flight = spec.sinks[0].spec.sink.max_in_flight;
         let settings = RouteSettings {
-            max_in_flight: max_in_flight.unwrap_or(RouteSettings::default().max_in_flight),
+            max_in_flight: max_in_flight.unwrap_or_else(|| RouteSettings::default().max_in_flight),
             dead_letter: DeadLetterTarget::Store,
             backoff: (Duration::from_millis(1), Duration::from_millis(5)),
             requests: is_request.then_some(RequestSettings {
