@@ -234,7 +234,7 @@ pub(super) async fn requests_are_answered_in_a_private_queue(rabbit: &Rabbit) {
         assert_eq!(*reply.properties.correlation_id(), Some(id.into()));
         let headers = reply.properties.headers().clone().unwrap_or_default();
         let error = headers.inner().get("x-weida-error").cloned();
-        (reply.data.clone(), error)
+        (reply.data, error)
     };
     let (answered, ()) = tokio::join!(ask("first"), serve_price(service));
     assert_eq!(answered, (b"4.2".to_vec(), None));

@@ -115,7 +115,10 @@ async fn rejected_reload_changes_nothing() {
             ),
             "cannot bind",
         ),
-        (PUBLISH.replace("/events", "/orders"), "another pattern"),
+        (
+            PULL.replace("\"/orders\"", "'/orders', pattern = 'reply'"),
+            "another pattern",
+        ),
     ] {
         let error = gateway.prepare(&next).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
