@@ -496,7 +496,8 @@ async fn returned_messages_apply_backpressure() {
         client.settle(id, undeliverable).await;
         stored += 1;
     }
-    assert!((4..=9).contains(&stored), "{stored}");
+    // Eight fill the limit, and further ones pass while their settlements are on the way.
+    assert!((4..=16).contains(&stored), "{stored}");
     client.detach(0, true).await;
     client.attach(durable_attach("next", None)).await.unwrap();
     client.grant_credit(0, 1000).await;
