@@ -157,6 +157,8 @@ fn no_time_is_left_to_a_guess_of_the_server() {
     for text in [
         "Wed Mar 04 2026 05:06:07 GMT+0100",
         "2026-03-04 05:06 utc-1",
+        "2026-03-04 05:06 CET+01:00",
+        "2026-03-04T05:06:07Z+01:00",
     ] {
         let expected = Some(UnclearTime::OffsetAfterName.into());
         assert_eq!(problem("timestamptz_out", text), expected, "{text}");
@@ -165,6 +167,13 @@ fn no_time_is_left_to_a_guess_of_the_server() {
         ("timestamptz_out", "2026/03/04 05:06:07 +01", true),
         ("timestamptz_out", "Wed, 04 Mar 2026 05:06:07 GMT", true),
         ("timestamptz_out", "04/Mar/2026", true),
+        ("timestamptz_out", "04-Mar-2026 5:06 PM -05", true),
+        (
+            "timestamptz_out",
+            "2026-03-04 05:06 America/Port-au-Prince",
+            true,
+        ),
+        ("timestamptz_out", "-infinity", true),
         ("timestamptz_out", "2026-03-04 05:06 Etc/GMT+1", true),
         ("timestamptz_out", "now", true),
         ("timestamptz_out[]", "{2026-03-04,04.03.2026}", false),

@@ -11,7 +11,7 @@ const MONTHS: [&str; 12] = [
 pub(crate) enum UnclearTime {
     #[error("the date does not start with a year of four digits, so the server would guess")]
     YearNotFirst,
-    #[error("the server would misread an offset after `GMT` or `UTC`")]
+    #[error("the server would misread an offset after a name such as `GMT` or `UTC`")]
     OffsetAfterName,
 }
 
@@ -40,14 +40,18 @@ pub(super) fn check_each(literal: &str, kind: TypeKind) -> Result<(), UnclearTim
 
 /// The server takes `GMT+0100` for a POSIX time zone, which is 100 hours west of Greenwich.
 fn has_offset_after_name(text: &str) -> bool {
-    let is_name =
-        |word: &[u8]| word.eq_ignore_ascii_case(b"GMT") || word.eq_ignore_ascii_case(b"UTC");
-    let words = text.as_bytes().windows(3).enumerate();
-    words.filter(|(_, word)| is_name(word)).any(|(at, _)| {
-        // `Etc/GMT+1` is the name of a zone.
-        let is_zone = text[..at].ends_with('/');
-        let after = text[at + 3..].trim_start();
-        !is_zone && after.starts_with(['+', '-'])
+    text.match_indices(['+', '-']).any(|(at, _)| {
+        let before = text[..at].trim_end();
+        let start = before.trim_end_matches(|char: char| char.is_ascii_alphabetic());
+        let name = &before[start.len()..];
+        // `Etc/GMT+1` is the name of a zone, `04-Mar-2026` a date, and `PM` a part of the time.
+        let is_harmless = name.is_empty()
+            || start.ends_with('/')
+            || names_month(name)
+            || name.eq_ignore_ascii_case("AM")
+            || name.eq_ignore_ascii_case("PM");
+        let after = text[at + 1..].trim_start();
+        !is_harmless && after.starts_with(|char: char| char.is_ascii_digit())
     })
 }
 
