@@ -5,8 +5,7 @@
 //! are sent again, so that a fixed number of open calls can keep the server overloaded for good.
 //!
 //! Devices behind a server time out too, and look the same. So the limit must not fall on the others
-//! alone: a key is *silent* from a timeout until its next answer, and one *spare* call beyond the
-//! limit is open to the keys that are not.
+//! alone. Each [`KeyStanding`] above the lowest has a *spare* call that the keys below it cannot use.
 
 use std::time::Duration;
 
@@ -25,9 +24,12 @@ const SPARE_TIMEOUTS: u32 = 8;
 pub struct CallLimit {
     limit: usize,
     open: usize,
-    open_silent: usize,
-    /// How many more spare calls may time out.
-    spare_timeouts: u32,
+    /// The open calls of each standing.
+    open_by_standing: [usize; 3],
+    /// How many more spare calls of untried keys may time out.
+    untried_timeouts: u32,
+    /// The same for answering keys.
+    answering_timeouts: u32,
     next_number: u64,
     newest_answered: Option<u64>,
     /// The number of the first call since the limit was last halved.
@@ -42,32 +44,43 @@ pub struct CallLimit {
 pub struct OpenCall {
     number: u64,
     follows_open_calls: bool,
-    is_silent: bool,
+    standing: KeyStanding,
     is_spare: bool,
     started_at: Instant,
     timeout: Duration,
 }
 
-/// How many more calls may start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CallRoom {
-    /// The calls for any key.
-    pub any: usize,
-    /// The calls for keys that are not silent. This is at least `any`.
-    pub answering: usize,
+/// What the calls of an ordering key have shown, from the worst to the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum KeyStanding {
+    /// Its last call has timed out.
+    Silent,
+    /// It has had no answer yet, and other keys are silent.
+    Untried,
+    /// Its last call was answered, or no key is silent.
+    Answering,
 }
 
+/// How many more calls may start for each [`KeyStanding`]. A better one never has less room.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CallRoom([usize; 3]);
+
 impl CallRoom {
-    /// Returns whether a call may start, but not for a silent key.
+    /// Returns the room for keys of this standing.
     #[must_use]
-    pub const fn is_reserved(self) -> bool {
-        self.any == 0 && self.answering > 0
+    pub const fn of(self, standing: KeyStanding) -> usize {
+        self.0[standing as usize]
     }
 
-    /// Returns whether a call for such a key may start.
+    /// Returns the lowest standing for which a call may start.
     #[must_use]
-    pub const fn admits(self, is_silent: bool) -> bool {
-        self.any > 0 || (self.answering > 0 && !is_silent)
+    pub fn lowest(self) -> Option<KeyStanding> {
+        let all = [
+            KeyStanding::Silent,
+            KeyStanding::Untried,
+            KeyStanding::Answering,
+        ];
+        all.into_iter().find(|standing| self.of(*standing) > 0)
     }
 }
 
@@ -110,8 +123,9 @@ impl Default for CallLimit {
         Self {
             limit: usize::MAX,
             open: 0,
-            open_silent: 0,
-            spare_timeouts: SPARE_TIMEOUTS,
+            open_by_standing: [0; 3],
+            untried_timeouts: SPARE_TIMEOUTS,
+            answering_timeouts: SPARE_TIMEOUTS,
             next_number: 0,
             newest_answered: None,
             first_after_halving: 0,
@@ -126,49 +140,47 @@ impl CallLimit {
     pub fn room(&self, max: usize) -> CallRoom {
         let room = |limit: usize| limit.min(max).saturating_sub(self.open);
         let regular = room(self.limit);
-        // After a halving, the silent calls that are still open may exceed the limit.
-        let with_spare = self.limit.max(self.open_silent).saturating_add(1);
-        let answering = if self.spare_timeouts > 0 {
-            room(with_spare)
-        } else {
-            regular
+        // After a halving, the calls that are still open may exceed the limit.
+        let with_spare = |open_below: usize, timeouts_left: u32| match timeouts_left {
+            0 => regular,
+            _ => room(self.limit.max(open_below).saturating_add(1)),
         };
-        let any = if self.open_silent == 0 {
+        // The calls below a standing also leave it one of the `max`.
+        let leaving =
+            |calls: usize, open: usize| max.saturating_sub(calls).max(1).saturating_sub(open);
+        let [open_silent, open_untried, _] = self.open_by_standing;
+        let open_doubtful = open_silent + open_untried;
+        let untried = with_spare(open_silent, self.untried_timeouts).min(leaving(1, open_doubtful));
+        let answering = with_spare(open_doubtful, self.answering_timeouts).max(untried);
+        let silent = if open_silent == 0 {
             // Busy keys that answer could otherwise keep the retries out for ever.
-            regular.max(answering.min(1))
+            regular.max(1)
         } else {
             regular
         };
-        let max_silent = max.saturating_sub(1).max(1);
-        CallRoom {
-            any: any.min(max_silent.saturating_sub(self.open_silent)),
-            answering,
-        }
+        let silent = silent.min(leaving(2, open_silent)).min(untried);
+        CallRoom([silent, untried, answering])
     }
 
     /// Counts a call that may take `timeout`.
-    pub fn start(&mut self, timeout: Duration, is_silent: bool, now: Instant) -> OpenCall {
+    pub fn start(&mut self, timeout: Duration, standing: KeyStanding, now: Instant) -> OpenCall {
         let call = OpenCall {
             number: self.next_number,
             follows_open_calls: self.open > 0,
-            is_silent,
+            standing,
             is_spare: self.open >= self.limit,
             started_at: now,
             timeout,
         };
         self.next_number += 1;
         self.open += 1;
-        if is_silent {
-            self.open_silent += 1;
-        }
+        self.open_by_standing[standing as usize] += 1;
         call
     }
 
     const fn close(&mut self, call: &OpenCall) {
         self.open -= 1;
-        if call.is_silent {
-            self.open_silent -= 1;
-        }
+        self.open_by_standing[call.standing as usize] -= 1;
     }
 
     /// Ends a call. A prompt success raises the limit by one, and so does a whole round of slow
@@ -185,7 +197,9 @@ impl CallLimit {
         let took = now - call.started_at;
         // One worker could not finish two such calls in time.
         let is_long = took > call.timeout / 2;
-        self.spare_timeouts = if is_long { 0 } else { SPARE_TIMEOUTS };
+        let spare_timeouts = if is_long { 0 } else { SPARE_TIMEOUTS };
+        self.untried_timeouts = spare_timeouts;
+        self.answering_timeouts = spare_timeouts;
         if call.number < self.first_after_halving {
             return;
         }
@@ -202,7 +216,11 @@ impl CallLimit {
         let were_open = self.open;
         self.close(&call);
         if call.is_spare {
-            self.spare_timeouts = self.spare_timeouts.saturating_sub(1);
+            let left = match call.standing {
+                KeyStanding::Silent | KeyStanding::Untried => &mut self.untried_timeouts,
+                KeyStanding::Answering => &mut self.answering_timeouts,
+            };
+            *left = left.saturating_sub(1);
         }
         // A call that a later one has passed was not waiting in a queue.
         let is_passed = self.newest_answered > Some(call.number);
@@ -225,7 +243,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn start(calls: &mut CallLimit, count: usize, now: Instant) -> Vec<OpenCall> {
-        Vec::from_iter((0..count).map(|_| calls.start(TIMEOUT, false, now)))
+        Vec::from_iter((0..count).map(|_| calls.start(TIMEOUT, KeyStanding::Answering, now)))
     }
 
     #[test]

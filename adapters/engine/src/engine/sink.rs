@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::call_limit::KeyStanding;
 use super::counters::Counters;
 use crate::engine::{ConnectionState, End, RouteEnds, Shared};
 use crate::message::envelope::{Envelope, SourceMode};
@@ -31,8 +32,8 @@ pub struct Delivery {
     pub envelope: Arc<Envelope>,
     /// The hash of the ordering key. Messages with the same key must be sent in order.
     pub key: u64,
-    /// Whether the last call of that key has [timed out](Completer::record_timeout).
-    pub is_key_silent: bool,
+    /// What the earlier calls of that key have shown.
+    pub standing: KeyStanding,
     /// How many earlier attempts may have reached the destination.
     pub attempt: u32,
     /// When the message times out or expires, or the route stops waiting for its reply.
@@ -322,10 +323,11 @@ impl Completer {
         }
     }
 
-    /// Sets whether the route holds back the messages of silent and failing keys, because the sink's
-    /// last call is [reserved](super::CallRoom::is_reserved) for the others.
-    pub fn set_skips_silent_keys(&self, skips: bool) {
-        self.ends.edit_sink(|sink| sink.skips_silent_keys = skips);
+    /// Sets the [lowest standing](super::CallRoom::lowest) of the keys for which the sink can start
+    /// a call. The route holds back the others, and failing keys like silent ones.
+    pub fn set_lowest_standing(&self, lowest: KeyStanding) {
+        self.ends
+            .edit_sink(|sink| sink.lowest_standing = Some(lowest));
     }
 
     /// Returns whether the route's source has [room](super::SourceHandle::report_room) for further

@@ -87,6 +87,7 @@ mod spill;
 mod spool;
 mod spool_lock;
 mod spool_policy;
+mod standings;
 mod status;
 mod throttle;
 mod ticks;
@@ -121,12 +122,14 @@ use self::sources::Sources;
 use self::spill::Unspooled;
 use self::spool::{Backlog, Spool, SpoolLimits};
 use self::spool_policy::SpoolPolicy;
+use self::standings::Standings;
 pub use self::status::Status;
 use self::throttle::Throttle;
 use self::ticks::OverdueTicks;
 use self::timers::RouteClock;
 use self::turns::{Rank, Turns};
 use self::window::SendWindow;
+use super::call_limit::KeyStanding;
 use super::counters::Counters;
 use super::dedup::{DedupCache, DedupId};
 use super::guarantee::{Guarantee, KeepingReaders};
@@ -234,8 +237,8 @@ pub(crate) struct SinkState {
     pub(crate) is_one_per_key: bool,
     /// Whether the sink limits what is in flight by itself.
     pub(crate) has_own_window: bool,
-    /// Whether the sink has room only for the keys whose last call did not time out.
-    pub(crate) skips_silent_keys: bool,
+    /// For a sink that makes calls, the lowest standing for which it has room.
+    pub(crate) lowest_standing: Option<KeyStanding>,
     pub(crate) keeping_readers: Option<KeepingReaders>,
 }
 
@@ -265,7 +268,7 @@ impl Default for SinkState {
             preserves_order: true,
             is_one_per_key: false,
             has_own_window: false,
-            skips_silent_keys: false,
+            lowest_standing: None,
             keeping_readers: None,
         }
     }
@@ -572,7 +575,7 @@ impl RouteCore {
         let carries_ticks = self.settings.tick_period.is_some();
         self.activity.configure(epoch, carries_ticks);
         self.evidence.forget_destination();
-        self.keys.forget_timeouts();
+        self.keys.standings = Standings::default();
         for key in self.keys.table.values_mut() {
             key.evidence = None;
         }

@@ -17,7 +17,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
-use weida_engine::engine::{CallLimit, Ordering, RouteSettings, SendMode};
+use weida_engine::engine::{CallLimit, KeyStanding, Ordering, RouteSettings, SendMode};
 use weida_engine::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, Retry,
@@ -191,7 +191,7 @@ impl RouteSink {
             while is_sending && requests.len() < max_requests {
                 let room = self.calls.lock().room(max_requests);
                 let may_send = |message: &Delivery| {
-                    room.admits(message.is_key_silent) || route.expects_reply(&message.envelope)
+                    room.of(message.standing) > 0 || route.expects_reply(&message.envelope)
                 };
                 match self.outbox.pop(may_send, now) {
                     NextRequest::Ready(batch) => {
@@ -205,21 +205,16 @@ impl RouteSink {
                 break;
             }
             let mut free_requests = max_requests - requests.len();
-            let mut is_reserved = false;
+            let mut lowest = KeyStanding::Silent;
             if !is_sending {
                 free_requests = 0;
             } else if !route.is_request {
                 let room = self.calls.lock().room(max_requests);
-                is_reserved = room.is_reserved();
-                let calls = if is_reserved {
-                    room.answering
-                } else {
-                    room.any
-                };
-                free_requests = free_requests.min(calls);
+                lowest = room.lowest().unwrap_or(lowest);
+                free_requests = free_requests.min(room.of(lowest));
             }
-            self.handle.set_skips_silent_keys(is_reserved);
-            let room = self.outbox.room(free_requests, is_reserved);
+            self.handle.set_lowest_standing(lowest);
+            let room = self.outbox.room(free_requests, lowest);
             tokio::select! {
                 biased;
                 Some(sent) = requests.next() => {

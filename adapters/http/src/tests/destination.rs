@@ -289,9 +289,11 @@ async fn timeouts_halve_the_open_requests_and_successes_restore_them() {
     halved
         .into_iter()
         .for_each(|request| request.respond("200"));
-    for _ in 0..10 {
+    for _ in 3..40 {
         hook.next().await.respond("200");
     }
+    let topics = (0..10).map(|number| message(&number.to_string(), "2"));
+    hook.send_all(topics).await;
     for _ in 0..5 {
         unanswered.push(hook.next().await);
     }
@@ -300,17 +302,23 @@ async fn timeouts_halve_the_open_requests_and_successes_restore_them() {
 
 #[tokio::test]
 async fn silent_topics_leave_a_request_to_the_others() {
-    for silent in [2, 5, 8] {
+    for (silent, has_answered) in [(2, false), (5, false), (100, true)] {
         let broker = "url = 'http://ADDRESS'\nhttp.max_connections = 5";
         let mut hook = Webhook::with_broker(broker, "").await;
+        if has_answered {
+            hook.exchange(message("valve", "open"), "HTTP/1.1 204 No Content\r\n\r\n")
+                .await;
+        }
         let topics = (0..silent).map(|number| message(&number.to_string(), "start"));
         hook.send_all(topics).await;
         let mut unanswered = Vec::new();
-        for _ in 0..5 {
+        for _ in 0..silent.min(5) {
             unanswered.push(hook.next().await);
-            skip_time(Duration::from_secs(31)).await;
         }
-        unanswered.push(hook.next().await);
+        for _ in 0..3 {
+            skip_time(Duration::from_secs(31)).await;
+            unanswered.push(hook.next().await);
+        }
         hook.send("valve", &["close"]).await;
         while unanswered.last().unwrap().body != "close" {
             unanswered.push(hook.next().await);

@@ -133,7 +133,7 @@ impl RouteCore {
     /// See [`Completer::record_timeout`](crate::Completer::record_timeout).
     pub(crate) fn record_timeout(&mut self, id: DeliveryId) {
         if let Some(entry) = self.entries.pending(id) {
-            self.keys.record_timeout(entry.key);
+            self.keys.standings.record_timeout(entry.key);
         }
     }
 
@@ -272,8 +272,9 @@ impl RouteCore {
             let id = DeliveryId { serial, index };
             self.replies.end(id, CallResult::Refused, now);
         }
-        if matches!(class, OutcomeClass::Delivered | OutcomeClass::Rejected(_)) {
-            self.keys.record_answer(key);
+        let is_call = self.sink.lowest_standing.is_some() || self.settings.reply_timeout.is_some();
+        if is_call && matches!(class, OutcomeClass::Delivered | OutcomeClass::Rejected(_)) {
+            self.keys.standings.record_answer(key);
         }
         self.leave_sink(index, class == OutcomeClass::Delivered, now);
         let entry = &mut self.entries[index];

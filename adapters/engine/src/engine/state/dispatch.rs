@@ -8,7 +8,7 @@ use super::keys::Keys;
 use super::turns::{Rank, Turns};
 use super::window::SendWindow;
 use super::{Entry, RouteCore, State};
-use crate::engine::call_limit::CallRoom;
+use crate::engine::call_limit::{CallRoom, KeyStanding};
 use crate::engine::dedup::{DedupCache, DedupId};
 use crate::engine::settings::Lifetime;
 use crate::engine::sink::{Delivery, DeliveryId};
@@ -27,11 +27,35 @@ impl Keys {
     ///
     /// Failing keys usually have the oldest messages. If those always went first, a few such keys
     /// could keep a slow destination busy indefinitely.
-    fn next_to_send(&self, ready: &Turns) -> Option<Candidate> {
+    fn next_to_send(&self, ready: &Turns, lowest: KeyStanding) -> Option<Candidate> {
+        let doubtful = || self.next_doubtful(ready, lowest);
         if self.last_sent_was_retry {
-            self.next_in_order(ready).or_else(|| self.next_retry(ready))
+            self.next_in_order(ready).or_else(doubtful)
         } else {
-            self.next_retry(ready).or_else(|| self.next_in_order(ready))
+            doubtful().or_else(|| self.next_in_order(ready))
+        }
+    }
+
+    /// Returns the next message of a silent, failing or untried key, down to the `lowest` standing.
+    ///
+    /// The oldest untried keys were probably addressed together with the silent ones. So the newest
+    /// gets turns of its own, or it would wait for a timeout of each.
+    fn next_doubtful(&self, ready: &Turns, lowest: KeyStanding) -> Option<Candidate> {
+        if self.table.is_empty() {
+            return None;
+        }
+        let untried = |place: Option<&(Rank, u64)>| {
+            place.and_then(|(rank, key)| self.next_of_key(*key, *rank, ready))
+        };
+        let of_turn = |turn: usize| match turn % 3 {
+            0 => self.next_retry(ready),
+            1 => untried(self.untried.last()),
+            _ => untried(self.untried.first()),
+        };
+        match lowest {
+            KeyStanding::Silent => (self.doubtful_sent..self.doubtful_sent + 3).find_map(of_turn),
+            KeyStanding::Untried => untried(self.untried.last()),
+            KeyStanding::Answering => None,
         }
     }
 
@@ -140,7 +164,7 @@ impl RouteCore {
         } else {
             self.settings.max_in_flight
         };
-        let may_call = self.call_room().is_none_or(|room| room.answering > 0);
+        let may_call = self.call_room().is_none_or(|room| room.lowest().is_some());
         self.window.is_open(max_in_flight) && may_call && self.controls.may_send()
     }
 
@@ -149,10 +173,10 @@ impl RouteCore {
     }
 
     pub(crate) fn next_queued(&self) -> Option<Candidate> {
-        if self.sink.skips_silent_keys || self.call_room().is_some_and(CallRoom::is_reserved) {
-            return self.keys.next_in_order(&self.ready);
-        }
-        self.keys.next_to_send(&self.ready)
+        let of_route = self.call_room().and_then(CallRoom::lowest);
+        let lowest = self.sink.lowest_standing.max(of_route);
+        self.keys
+            .next_to_send(&self.ready, lowest.unwrap_or(KeyStanding::Silent))
     }
 
     /// Returns whether no message is in flight or can be sent.
@@ -169,7 +193,7 @@ impl RouteCore {
         if candidate.is_in_key_queue {
             return false;
         }
-        if self.keys.is_silent(key) {
+        if self.keys.standings.of(key) != KeyStanding::Answering {
             self.keys.get_or_add(key, &self.entries, &self.window);
         } else if !self.keys.table.contains_key(&key) {
             return false;
@@ -283,18 +307,18 @@ impl RouteCore {
             entry.deadline()
         };
         let id = DeliveryId { serial, index };
-        let is_key_silent = self.keys.is_silent(entry.key);
+        let standing = self.keys.standings.of(entry.key);
         // The request expires at a broker when the route stops waiting, so that a slow responder
         // does not run calls that have been given up.
         if let Some(timeout) = self.settings.reply_timeout {
-            let reply_by = self.replies.start(id, timeout, is_key_silent, now);
+            let reply_by = self.replies.start(id, timeout, standing, now);
             deadline = Some(deadline.map_or(reply_by, |at| at.min(reply_by)));
         }
         Delivery {
             id,
             envelope,
             key: entry.key,
-            is_key_silent,
+            standing,
             attempt: entry.attempts,
             deadline,
         }
@@ -320,7 +344,10 @@ impl RouteCore {
             key.set_probe(None);
         }
         key.in_flight += 1;
-        self.keys.last_sent_was_retry = key.is_failing() || self.keys.is_silent(key_id);
+        if key.is_failing() || self.keys.standings.of(key_id) != KeyStanding::Answering {
+            self.keys.last_sent_was_retry = true;
+            self.keys.doubtful_sent += 1;
+        }
         self.refresh_key(key_id, now);
     }
 }

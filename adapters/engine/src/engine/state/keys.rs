@@ -1,14 +1,13 @@
 //! Per-key queues for ordering keys that cannot use the route's main queue.
 //!
 //! A key is in this table only while its [state](KeyState) is not `Sending`, while it has spooled
-//! messages (*rows*) that the spool reader skipped, while it is silent and has messages, or while
+//! messages (*rows*) that the spool reader skipped, while it has messages and is not answering, or while
 //! the sink limits it to one message in flight. Other messages never touch the table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
 use super::evidence::{Evidence, KeyEvidence};
@@ -16,14 +15,14 @@ use super::key_state::{KeyState, Wait};
 use super::memory::Entries;
 use super::order::Overtaking;
 use super::read::RetryBudget;
+use super::standings::Standings;
 use super::turns::Rank;
 use super::window::SendWindow;
 use super::{Entry, RouteCore, Row, State};
+use crate::engine::call_limit::KeyStanding;
 
 /// A key with fewer messages than this in memory fetches more of its skipped rows.
 const REFILL_BELOW: usize = 64;
-/// The most keys that are remembered as silent.
-const MAX_SILENT_KEYS: usize = 16_384;
 
 /// Entry indices, sorted by sequence number.
 #[derive(Debug, Default)]
@@ -83,15 +82,17 @@ type RetryRow = (Option<Instant>, u64);
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     pub(super) table: BTreeMap<u64, Key>,
-    /// The keys whose last call has timed out. They outlast their messages, because the next command
-    /// for such a device will probably time out too.
-    silent: FxHashSet<u64>,
-    /// Keys that can send now and are neither silent nor [failing](Key::is_failing), by the rank of
-    /// their first message.
+    pub(super) standings: Standings,
+    /// Answering keys that can send now and are not [failing](Key::is_failing), by the rank of their
+    /// first message.
     pub(super) runnable: BTreeSet<(Rank, u64)>,
+    /// The same for untried keys.
+    pub(super) untried: BTreeSet<(Rank, u64)>,
+    /// The number of deliveries for silent, failing and untried keys, whose queues take turns.
+    pub(super) doubtful_sent: usize,
     /// The other keys that can send now, by the end of their backoff and their first message.
     pub(super) due_retries: BTreeSet<((Instant, Rank), u64)>,
-    /// Whether the route's last delivery was for a failing key.
+    /// Whether the route's last delivery was for such a key.
     pub(super) last_sent_was_retry: bool,
     /// Keys by the time at which their backoff or recovery ends.
     pub(super) timers: BTreeSet<(Instant, u64)>,
@@ -106,33 +107,6 @@ pub(super) struct Keys {
 }
 
 impl Keys {
-    /// Returns whether the last call of a key has timed out.
-    #[inline]
-    pub(super) fn is_silent(&self, key: u64) -> bool {
-        !self.silent.is_empty() && self.silent.contains(&key)
-    }
-
-    /// Records that a call of a key has timed out. Call `refresh_key` afterwards.
-    pub(super) fn record_timeout(&mut self, key: u64) {
-        // Keys that never return would otherwise stay for ever.
-        if self.silent.len() == MAX_SILENT_KEYS {
-            self.forget_timeouts();
-        }
-        self.silent.insert(key);
-    }
-
-    /// Records that the destination has answered for a key. Call `refresh_key` afterwards.
-    #[inline]
-    pub(super) fn record_answer(&mut self, key: u64) {
-        if !self.silent.is_empty() {
-            self.silent.remove(&key);
-        }
-    }
-
-    pub(super) fn forget_timeouts(&mut self) {
-        self.silent = FxHashSet::default();
-    }
-
     /// Returns whether further rows of this key stay on disk.
     pub(super) fn is_skipped(&self, key: u64) -> bool {
         self.table.get(&key).is_some_and(|key| {
@@ -238,6 +212,7 @@ pub(super) struct Key {
     pub(super) has_rows: bool,
     /// This key's entries in the indexes of [`Keys`].
     runnable: Option<Rank>,
+    untried: Option<Rank>,
     due_retry: Option<(Instant, Rank)>,
     timer: Option<Instant>,
     needs_refill: Option<u64>,
@@ -401,7 +376,7 @@ impl RouteCore {
     pub(super) fn refresh_key(&mut self, id: u64, now: Instant) {
         let is_one_per_key = self.sink.allows_one_per_key(&self.settings);
         let keys = &mut self.keys;
-        let is_silent = keys.is_silent(id);
+        let standing = keys.standings.of(id);
         let Some(key) = keys.table.get_mut(&id) else {
             return;
         };
@@ -414,16 +389,23 @@ impl RouteCore {
         };
         let deadline = key.state.deadline();
         // Failing keys have a queue of their own, which takes turns with the other messages.
-        let (in_order, due_retry) = if is_silent || key.is_failing() {
-            let place = |first: &Entry| (deadline.unwrap_or(first.admitted_at), first.rank());
-            (None, sendable.map(place))
-        } else {
-            (sendable.map(Entry::rank), None)
-        };
+        let mut in_order = None;
+        let mut untried = None;
+        let mut due_retry = None;
+        if let Some(first) = sendable {
+            if standing == KeyStanding::Silent || key.is_failing() {
+                due_retry = Some((deadline.unwrap_or(first.admitted_at), first.rank()));
+            } else if standing == KeyStanding::Untried {
+                untried = Some(first.rank());
+            } else {
+                in_order = Some(first.rank());
+            }
+        }
         let needed = key.row_to_refill();
         let retry_row = key.row_to_retry(now);
         let timer = deadline.filter(|at| *at > now);
         reindex(&mut keys.runnable, id, &mut key.runnable, in_order);
+        reindex(&mut keys.untried, id, &mut key.untried, untried);
         reindex(&mut keys.due_retries, id, &mut key.due_retry, due_retry);
         reindex(&mut keys.needs_refill, id, &mut key.needs_refill, needed);
         let retry_rows = &mut keys.needs_retry_row;

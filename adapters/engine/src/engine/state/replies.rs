@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::engine::call_limit::{CallLimit, CallResult, CallRoom, OpenCall, TimeoutCause};
+use crate::engine::call_limit::{
+    CallLimit, CallResult, CallRoom, KeyStanding, OpenCall, TimeoutCause,
+};
 use crate::engine::sink::DeliveryId;
 
 /// The deliveries that have no reply yet, with their deadlines.
@@ -28,11 +30,11 @@ impl PendingReplies {
         &mut self,
         id: DeliveryId,
         timeout: Duration,
-        is_silent: bool,
+        standing: KeyStanding,
         now: Instant,
     ) -> Instant {
         let deadline = now + timeout;
-        let call = self.limit.start(timeout, is_silent, now);
+        let call = self.limit.start(timeout, standing, now);
         self.calls.insert(id, (call, deadline));
         deadline
     }

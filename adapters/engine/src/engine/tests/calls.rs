@@ -158,6 +158,46 @@ async fn silent_devices_do_not_delay_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn crowd_that_falls_silent_delays_the_others_by_a_bounded_time() {
+    let mut server = Server::new(Duration::ZERO, Lifetime::Unlimited);
+    let command_known = async |server: &mut Server| {
+        for device in 0..5 {
+            server.route.send(&format!("on{device}"), [0]);
+        }
+        server.run(10 * STEP).await;
+    };
+    command_known(&mut server).await;
+    for device in 0..200 {
+        server.route.send(&format!("off{device}"), [0]);
+    }
+    // Until the first timeout, nothing tells the silent devices apart.
+    for round in 0..14 {
+        if round == 4 {
+            assert!(std::mem::take(&mut server.longest_delay) < CALL_TIMEOUT + 2 * STEP);
+        }
+        command_known(&mut server).await;
+    }
+    assert_eq!(server.delivered(), 75);
+    // The five share one call, and the server answers once in each step.
+    assert!(
+        server.longest_delay < 5 * STEP,
+        "{:?}",
+        server.longest_delay
+    );
+
+    for timeouts_before in [1, 4, 15] {
+        let mut server = Server::new(Duration::ZERO, Lifetime::Unlimited);
+        for device in 0..200 {
+            server.route.send(&format!("off{device}"), [0]);
+        }
+        server.run(timeouts_before * CALL_TIMEOUT + 5 * STEP).await;
+        server.route.send("new", [0]);
+        server.run(3 * CALL_TIMEOUT + 5 * STEP).await;
+        assert_eq!(server.delivered(), 1, "after {timeouts_before} timeouts");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_worker_gets_through_keys_that_have_all_timed_out() {
     for (steps, has_new_keys) in [(5, true), (14, false), (18, true), (24, false), (24, true)] {
         let work_time = STEP * steps;

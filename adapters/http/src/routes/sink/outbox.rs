@@ -9,6 +9,7 @@ use std::time::Duration;
 use http::Uri;
 use rustc_hash::FxHashSet;
 use tokio::time::Instant;
+use weida_engine::engine::KeyStanding;
 use weida_engine::{Delivery, DeliveryId};
 
 use crate::config::broker::BatchConfig;
@@ -87,15 +88,15 @@ impl Outbox {
     }
 
     /// Returns how many more messages it takes to fill `requests` requests.
-    /// If those are `reserved`, the messages of silent keys cannot fill them.
-    pub(super) fn room(&self, requests: usize, reserved: bool) -> usize {
+    /// The messages of keys below the `lowest` standing cannot fill them.
+    pub(super) fn room(&self, requests: usize, lowest: KeyStanding) -> usize {
         let mut queued = self.queue.len();
-        if reserved {
-            let silent = self
+        if lowest > KeyStanding::Silent {
+            let held = self
                 .queue
                 .iter()
-                .filter(|(message, _)| message.is_key_silent);
-            queued -= silent.count();
+                .filter(|(message, _)| message.standing < lowest);
+            queued -= held.count();
         }
         (requests * self.max_messages).saturating_sub(queued)
     }

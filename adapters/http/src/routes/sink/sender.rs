@@ -153,8 +153,8 @@ impl Sender {
             return None;
         }
         let timeout = self.client.server.request_timeout;
-        let is_silent = messages.iter().any(|message| message.is_key_silent);
-        Some(self.calls.lock().start(timeout, is_silent, Instant::now()))
+        let standing = messages.iter().map(|message| message.standing).min()?;
+        Some(self.calls.lock().start(timeout, standing, Instant::now()))
     }
 
     /// Ends a call. If it has timed out, adds the remedy to its `failure`.

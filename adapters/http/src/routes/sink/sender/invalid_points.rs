@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::Uri;
 use weida_engine::Delivery;
+use weida_engine::engine::KeyStanding;
 
 use super::{Failure, Sender, is_rejected};
 
@@ -38,7 +39,8 @@ impl Sender {
             while outage.is_none()
                 && !self.completer.is_paused()
                 && requests.len() < width
-                && (requests.is_empty() || self.calls.lock().room(usize::MAX).any > 0)
+                && (requests.is_empty()
+                    || self.calls.lock().room(usize::MAX).lowest() == Some(KeyStanding::Silent))
                 && let Some(part) = untried.pop_front()
             {
                 let call = self.start_call(part);
