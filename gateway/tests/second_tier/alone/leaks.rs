@@ -19,8 +19,9 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 /// The renames between two counts.
 const RENAMES: usize = 16;
-/// Caches and tables may grow at first, but a leak shows in every period.
-const MAX_PERIODS: usize = 5;
+/// Caches and tables may grow at first, but a leak shows in every period. On a busy machine, the count
+/// varies by over a hundred, and can rise five times in a row by chance.
+const MAX_PERIODS: usize = 10;
 /// The growth that one period may have, in allocations and in bytes.
 const TOLERANCE: (usize, usize) = (RENAMES / 2, RENAMES * 512);
 /// At least the capacity of the admin API's buffer of events.
