@@ -144,8 +144,12 @@ fn arbitrary_messages_cross_two_gateways_unchanged() {
         let mut routed = Client::subscribe(hub.mqtt_port, "#").await;
         // Being retained, this arrives even if the site has not subscribed yet.
         publisher.publish(message("ready", "1", true)).await;
-        direct.next().await;
         routed.next().await;
+        // A retained message may be sent again while the gateways connect.
+        publisher.publish(message("start", "2", false)).await;
+        for client in [&mut direct, &mut routed] {
+            while client.next().await.payload != "2" {}
+        }
         (
             [broker, hub, site],
             RefCell::new([publisher, direct, routed]),
