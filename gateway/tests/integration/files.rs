@@ -588,7 +588,7 @@ fn revocation_list_must_be_valid_and_needs_a_client_ca() {
     )
     .unwrap();
     assert_eq!(codes(folder.path(), &text), ["E025"]);
-    let version_1 = include_str!("../../../adapters/net/tests/lists/version-1.pem");
+    let version_1 = include_str!("../../../adapters/shared/net/tests/lists/version-1.pem");
     std::fs::write(&list, version_1).unwrap();
     let report = diagnostics_for(folder.path(), &text).to_text(false);
     assert!(

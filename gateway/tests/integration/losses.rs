@@ -90,23 +90,32 @@ const PLACES: &[(&str, &[Reason])] = &[
         "adapters/amqp/src/amqp10/termini/registry.rs",
         &[SenderSaidSo],
     ),
-    ("adapters/engine/src/access/auth/admission.rs", NO_MESSAGE),
     (
-        "adapters/engine/src/access/auth/admission/state.rs",
+        "adapters/shared/engine/src/access/auth/admission.rs",
         NO_MESSAGE,
     ),
-    ("adapters/engine/src/engine/source.rs", &[LiveData, NoRoom]),
     (
-        "adapters/engine/src/engine/source/split.rs",
+        "adapters/shared/engine/src/access/auth/admission/state.rs",
+        NO_MESSAGE,
+    ),
+    (
+        "adapters/shared/engine/src/engine/source.rs",
         &[LiveData, NoRoom],
     ),
     (
-        "adapters/engine/src/engine/state/admit.rs",
+        "adapters/shared/engine/src/engine/source/split.rs",
+        &[LiveData, NoRoom],
+    ),
+    (
+        "adapters/shared/engine/src/engine/state/admit.rs",
         &[LiveData, NoRoom, OperatorSaidSo],
     ),
-    ("adapters/engine/src/engine/state/isolate.rs", &[LiveData]),
     (
-        "adapters/engine/src/engine/state/timers.rs",
+        "adapters/shared/engine/src/engine/state/isolate.rs",
+        &[LiveData],
+    ),
+    (
+        "adapters/shared/engine/src/engine/state/timers.rs",
         &[SenderSaidSo, OperatorSaidSo, LiveData, Tick, Request],
     ),
     (

@@ -62,7 +62,7 @@ fn one_file_opens_http_connections() {
     uses.retain(|location| !location.contains("tests"));
     let mut files = Vec::from_iter(uses.iter().filter_map(|place| place.split(':').next()));
     files.dedup();
-    assert_eq!(files, ["adapters/net/src/http.rs"]);
+    assert_eq!(files, ["adapters/shared/net/src/http.rs"]);
 }
 
 /// Returns the path and the code of each source file of the product, without comments and tests.
@@ -100,7 +100,7 @@ fn text_files_are_decoded_in_one_place() {
         "gateway/src/process/files.rs",
         // These pass the bytes to a parser that decodes them.
         "adapters/nats/src/config/broker.rs",
-        "adapters/net/src/check.rs",
+        "adapters/shared/net/src/check.rs",
         "gateway/login/src/config.rs",
         "gateway/login/src/jwt.rs",
         "gateway/src/process/identity.rs",
@@ -129,7 +129,7 @@ fn one_file_parses_durations() {
     let mut files = product_files();
     files.retain(|(_, code)| parses.is_match(code));
     let paths = Vec::from_iter(files.into_iter().map(|(path, _)| path));
-    assert_eq!(paths, ["adapters/engine/src/config/units.rs"]);
+    assert_eq!(paths, ["adapters/shared/engine/src/config/units.rs"]);
 }
 
 /// The gateway fixture would silently stop waiting for subscriptions if an adapter reworded these.

@@ -83,12 +83,12 @@ fn page_explains_exactly_the_codes_in_use() {
     for folder in ["gateway/src", "gateway/login/src"] {
         collect_literals(&repository_path(folder), &mut literals);
     }
-    for adapter in std::fs::read_dir(repository_path("adapters"))
-        .unwrap()
-        .flatten()
-    {
-        if adapter.path().is_dir() {
-            collect_literals(&adapter.path().join("src"), &mut literals);
+    for folder in ["adapters", "adapters/shared"] {
+        for member in std::fs::read_dir(repository_path(folder)).unwrap() {
+            let sources = member.unwrap().path().join("src");
+            if sources.is_dir() {
+                collect_literals(&sources, &mut literals);
+            }
         }
     }
     let used: Vec<&str> = literals
