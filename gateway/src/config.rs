@@ -17,11 +17,9 @@ mod last_run;
 mod limits;
 mod load;
 mod machine;
-mod names;
 mod peers;
 mod process;
 mod reference;
-mod route;
 mod schema;
 mod service;
 pub mod settings;
@@ -55,8 +53,6 @@ pub use self::process::{COPY_FOLDER, GatewayTable, StoreEngine, StoreSettings, S
 pub use self::reference::{
     DefaultKey, KeyDoc, KeyReference, TableReference, default_file, defaults, keys, reference,
 };
-pub(crate) use self::route::graph;
-pub use self::route::*;
 pub use self::schema::json_schema;
 pub(crate) use self::schema::key_paths;
 pub(crate) use self::service::{SYSTEM_DATA_DIR, SYSTEM_FILE, is_service_file};
@@ -67,6 +63,7 @@ pub use self::telemetry::{
 };
 pub(crate) use self::tokens::current_tokens;
 pub use self::tokens::{Role, TokenLine, parse_tokens, token_digest};
+pub use crate::plan::RouteConfig;
 
 /// A configuration that has passed every check, with all defaults filled in.
 #[derive(Debug, Clone)]

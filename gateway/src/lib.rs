@@ -18,6 +18,8 @@
 //! | --- | --- |
 //! | `allocator` | Returns free memory to the kernel |
 //! | `hints` | Adds `--config` and other options to printed commands |
+//! | `names` | Checks the names of the configuration's tables, and references to them |
+//! | [`plan`] | Turns the `[[route]]` tables into plans: guarantees, defaults and the memory budget |
 //! | [`config`] | Loads and checks the configuration |
 //! | [`telemetry`] | Logs, traces and the audit log |
 //! | [`storage`] | Spools and dead letters, and the log that holds them |
@@ -51,6 +53,8 @@ pub mod config;
 mod hints;
 mod launch;
 pub mod monitor;
+mod names;
+pub mod plan;
 pub mod process;
 pub mod registry;
 pub mod route;

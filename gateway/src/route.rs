@@ -54,7 +54,7 @@ use self::spool_move::SpoolMove;
 use self::tap::{RouteTaps, Selector, Tap};
 use self::timer::Timer;
 use crate::config::RouteConfig;
-use crate::config::graph::{self, Edge};
+use crate::plan::graph::{self, Edge};
 use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, Unindexed};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 

@@ -9,7 +9,7 @@ use weida_engine::config::{Diagnostics, Section};
 use weida_engine::report;
 use weida_login::CredentialConfig;
 
-use super::names::{check_reference, names};
+use crate::names::{check_reference, names};
 
 const ADD_LISTENER_HELP: &str =
     "add `listener = \"NAME\"` to this rule, and give the other listeners rules of their own";

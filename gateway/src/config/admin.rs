@@ -11,9 +11,9 @@ use weida_engine::config::{
 };
 use weida_engine::report;
 
-use super::names::warn_unused;
 use super::tokens::MIN_TOKEN_BYTES;
 use super::{Role, parse_tokens};
+use crate::names::warn_unused;
 
 const DEFAULT_ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);

@@ -13,8 +13,8 @@ use weida_engine::config::{Count, Diagnostics, Parsed, Section, Time};
 use weida_engine::report;
 
 use super::RouteConfig;
-use super::names::{check_reference, names, warn_unused};
 use super::process::{COPY_FOLDER, StoreEngine, StoreSettings, SyncMode};
+use crate::names::{check_reference, names, warn_unused};
 
 /// `[cluster]`: runs one active gateway and any number of standbys. The table must be the same on
 /// all of them, except for `bind` and `advertise`.

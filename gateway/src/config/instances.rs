@@ -18,7 +18,7 @@ use weida_engine::report;
 use self::address::{report_joined_urls, report_missing_address};
 use self::listener::{check_addresses, check_listener};
 use self::protocol::select_adapter;
-use super::names::unique_name;
+use crate::names::unique_name;
 
 /// A connection that the gateway makes to a broker, a server or a socket.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
@@ -112,9 +112,19 @@ pub(super) fn read(
     (instances, names)
 }
 
-/// Returns whether every table that may belong to `adapter` was read successfully, and so is in
-/// `instances`.
-pub(super) fn all_tables_were_read(
+/// Returns the adapters for which every table that may belong to them was read successfully, and so
+/// is in `instances`.
+pub(super) fn complete_adapters(
+    instances: &[AnyInstance],
+    root: &Section,
+    adapters: &[AnyAdapter],
+) -> Vec<AnyAdapter> {
+    let mut complete = adapters.to_vec();
+    complete.retain(|adapter| all_tables_were_read(adapter, instances, root, adapters));
+    complete
+}
+
+fn all_tables_were_read(
     adapter: &AnyAdapter,
     instances: &[AnyInstance],
     root: &Section,

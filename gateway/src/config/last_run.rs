@@ -15,7 +15,7 @@ use weida_engine::adapter::AnySpec;
 use weida_engine::config::{MIB, Section, files};
 
 use super::Config;
-use super::route::descriptor_copy;
+use crate::plan::descriptor_copy;
 
 /// The top-level tables.
 pub(super) const TABLES: [&str; 8] = [

@@ -9,8 +9,8 @@ use weida_engine::config::{
 };
 use weida_engine::report;
 
-use super::route::budget;
 use super::{Config, machine};
+use crate::plan::budget;
 
 /// The file descriptors that are reserved for listeners, the store and the admin API.
 const RESERVED_FILE_DESCRIPTORS: u64 = 64;

@@ -19,8 +19,9 @@ use super::service::{SYSTEM_FILE, is_service_file};
 use super::settings::Settings;
 use super::{
     Config, GatewayTable, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits,
-    machine, peers, process, route, schema, telemetry,
+    machine, peers, process, schema, telemetry,
 };
+use crate::plan;
 
 /// The name of the configuration file in the working directory.
 pub const DEFAULT_FILE: &str = "gateway.toml";
@@ -296,17 +297,18 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         &input.adapters,
         &mut Diagnostics::default(),
     );
-    let scope = route::RouteScope {
+    let scope = plan::RouteScope {
         root: &root,
         adapters: &input.adapters,
         instances: &instances,
-        listeners: &route::listener_addresses(&instances),
+        complete_adapters: &instances::complete_adapters(&instances, &root, &input.adapters),
+        listeners: &plan::listener_addresses(&instances),
         settings: &settings,
         acl: &rules,
-        peers: &route::path_access(&instances, &rules, &settings),
+        peers: &plan::path_access(&instances, &rules, &settings),
         data_dir: &gateway.data_dir,
     };
-    let (routes, disabled_routes) = route::load(scope, out);
+    let (routes, disabled_routes) = plan::load(scope, out);
     let ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
     limits::apply_message_size_limits(&mut instances, &ends, &settings.limits, &root, out);
 
@@ -314,11 +316,9 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
     let broken = names.broken;
     instances.retain(|table| !broken.contains(&(table.adapter.role, Arc::clone(&table.name))));
     let acl = acl::read(&root, &instances, &input.adapters, out);
+    let complete = instances::complete_adapters(&instances, &root, &input.adapters);
     let adapters = input.adapters.iter();
-    let adapters = adapters.filter(|adapter| {
-        !adapter.shared
-            || instances::all_tables_were_read(adapter, &instances, &root, &input.adapters)
-    });
+    let adapters = adapters.filter(|adapter| !adapter.shared || complete.contains(adapter));
     let components: Vec<_> = adapters
         .flat_map(|adapter| adapter.specs(&instances, &ends, &acl, &settings, out))
         .collect();

@@ -32,7 +32,7 @@ pub(super) fn link(root: &Section, out: &mut Diagnostics) -> LinkSettings {
         out,
     );
     if !link.tcp_fallback {
-        super::names::warn_unused(&section, &["proxy"], "without `tcp_fallback`", out);
+        crate::names::warn_unused(&section, &["proxy"], "without `tcp_fallback`", out);
     }
     link
 }

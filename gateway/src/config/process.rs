@@ -15,7 +15,7 @@ use weida_net::check;
 
 use super::data_dir::{DefaultDataDir, default_data_dir};
 use super::machine;
-use super::names::warn_unused;
+use crate::names::warn_unused;
 
 /// The folder in `data_dir` that holds the local copy of a cluster's store.
 pub const COPY_FOLDER: &str = "cluster-copy";

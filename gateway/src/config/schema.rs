@@ -12,11 +12,11 @@ use super::admin::AdminTable;
 use super::cluster_table::ClusterConfig;
 use super::instances::{BrokerCommonKeys, ListenerCommonKeys};
 use super::limits::MemoryTable;
-use super::names::Named;
 use super::peers::PeerTable;
 use super::process::{GatewayTable, IdentityTable, StoreTable};
-use super::route::{EndTarget, RouteOptions, Timer};
 use super::telemetry::TelemetryTable;
+use crate::names::Named;
+use crate::plan::{EndTarget, RouteOptions, Timer};
 
 /// The keys that are listed first in the reference of `[[broker]]`, regardless of which struct
 /// defines them.

@@ -11,7 +11,7 @@ use tracing_subscriber::filter::{LevelFilter, ParseError};
 use weida_engine::config::{Count, Diagnostics, FilePath, MIB, Ratio, Section};
 use weida_engine::report;
 
-use super::names::warn_unused;
+use crate::names::warn_unused;
 
 /// The size at which the audit log is rotated.
 const AUDIT_ROTATE_BYTES: u64 = 64 * MIB;

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weida_engine::adapter::{PEER_WRITER_PREFIX, RETURN_SUFFIX};
 
-use crate::config::{DEAD_LETTER_SUFFIX, REPLY_SUFFIX};
 use crate::hints;
+use crate::plan::{DEAD_LETTER_SUFFIX, REPLY_SUFFIX};
 
 /// The state that belongs to one route ID.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

@@ -31,7 +31,8 @@ use weida_engine::{
 use weida_net::RemovedRoutes;
 
 use super::{RouteHandle, RouteShared};
-use crate::config::{Config, REPLY_SUFFIX, RouteConfig};
+use crate::config::Config;
+use crate::plan::{REPLY_SUFFIX, RouteConfig};
 use crate::storage::{Persistence, QueueStore};
 use crate::telemetry::traces::Tracer;
 

@@ -28,7 +28,7 @@ use weida_engine::{
 use weida_expr::{Changes, EvalProblem, Parts, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
-use crate::config::{RouteConfig, graph};
+use crate::plan::{RouteConfig, graph};
 
 /// The loop detection, expressions, limits and header changes of one route.
 #[derive(Debug)]

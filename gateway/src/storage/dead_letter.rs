@@ -19,7 +19,7 @@ pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage, 
 use super::keys::Table;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, decode_or_quarantine, encode_row};
-use crate::config::DeadLetterBounds;
+use crate::plan::DeadLetterBounds;
 use weida_engine::adapter::DeadLetterOverflow;
 
 /// Maximum number of rows deleted in one batch.

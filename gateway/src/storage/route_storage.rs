@@ -17,7 +17,7 @@ use super::moves::PendingMoves;
 use super::route_store::{ScopedStore, StoreLimit};
 use super::row::MessageRow;
 use super::spool::{Spool, SpoolPage};
-use crate::config::DeadLetterBounds;
+use crate::plan::DeadLetterBounds;
 
 /// The spool and dead letters of one route.
 #[derive(Debug)]

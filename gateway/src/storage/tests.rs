@@ -17,7 +17,7 @@ use weida_engine::{BoxFuture, DropCause, Envelope, Patience, Store, StoreError, 
 
 use super::dead_letter::IndexLimits;
 use super::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, StoredDeadLetter};
-use crate::config::DeadLetterBounds;
+use crate::plan::DeadLetterBounds;
 
 /// A shared store whose disk can be made full.
 #[derive(Debug)]

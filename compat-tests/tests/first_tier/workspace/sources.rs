@@ -96,7 +96,7 @@ fn text_files_are_decoded_in_one_place() {
         "gateway/src/storage/",
         // These copy or hash a file, or read a binary one.
         "gateway/src/config/last_run.rs",
-        "gateway/src/config/route/expressions.rs",
+        "gateway/src/plan/expressions.rs",
         "gateway/src/process/files.rs",
         // These pass the bytes to a parser that decodes them.
         "adapters/nats/src/config/broker.rs",

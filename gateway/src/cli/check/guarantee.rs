@@ -7,8 +7,9 @@ use weida_engine::adapter::{Flow, OwnPath, RouteSpec, SinkOrder};
 use weida_engine::engine::{Ordering, Overflow, Spooling};
 use weida_engine::{AckOn, DeliveryClass};
 
-use crate::config::{Config, REPLY_SUFFIX, RouteConfig, StoreEngine, StoreSettings};
+use crate::config::{Config, StoreEngine, StoreSettings};
 use crate::monitor::approximate_size;
+use crate::plan::{REPLY_SUFFIX, RouteConfig};
 use crate::storage::log::spool_capacity;
 
 /// Describes a route's guarantee and, on a last line, what an outage of its destination does. For a

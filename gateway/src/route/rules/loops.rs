@@ -38,7 +38,7 @@ use weida_engine::{
 
 use super::place::{EndPlaces, PlaceMark, name_hash};
 use super::second_pass::SecondPassLog;
-use crate::config::{RouteConfig, graph};
+use crate::plan::{RouteConfig, graph};
 
 /// The bits of a mark that hold the origin hash.
 const ORIGIN_MASK: u64 = 0x00ff_ffff;

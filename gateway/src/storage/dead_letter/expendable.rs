@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::index::ROW_OVERHEAD_BYTES;
 use super::{DeadLetterQueue, DeadLetterUsage, ROOM_DIVISOR};
-use crate::config::DeadLetterBounds;
+use crate::plan::DeadLetterBounds;
 
 /// The most dead letters that another route loses in one step.
 const EVICTION_BATCH: usize = 16;

@@ -13,7 +13,7 @@ use weida_engine::engine::REMOVED_FILTER;
 use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_expr::EvalError;
 
-use crate::config::DeadLetterBounds;
+use crate::plan::DeadLetterBounds;
 use crate::storage::row::DeadLetterRow;
 
 /// The most reasons that are counted in the tail.

@@ -158,7 +158,7 @@ impl Budget {
 
 /// Returns the most payload bytes that `routes` hold in memory, except for what their sources
 /// [read whole](weida_engine::adapter::SourceTexts::reads_whole).
-pub(in crate::config) fn max_bytes(routes: &[RouteConfig]) -> u64 {
+pub(crate) fn max_bytes(routes: &[RouteConfig]) -> u64 {
     routes.iter().map(own_bytes).fold(0, u64::saturating_add)
 }
 

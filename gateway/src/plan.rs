@@ -1,4 +1,4 @@
-//! Loads the `[[route]]` tables.
+//! Turns the `[[route]]` tables into plans.
 //!
 //! A route has two ends: its source (`from`) and its destination (`to`). The adapter of each end
 //! reports what that end supports (`SourceCaps`, `SinkCaps`), and the route's delivery guarantee
@@ -8,9 +8,9 @@
 //! | --- | --- | --- |
 //! | [`read`] | a draft of each route, which together form the [`graph`] | the tables |
 //! | [`resolve`] | each route's guarantee, names and expressions | the routes that feed it |
-//! | [`plan`] | each route's [`RouteConfig`] | all routes |
+//! | [`planner`] | each route's [`RouteConfig`] | all routes |
 
-pub(super) mod budget;
+pub(crate) mod budget;
 mod calls;
 mod cycles;
 mod dead_letters;
@@ -22,7 +22,7 @@ mod guarantee;
 mod otherwise;
 mod paths;
 mod peer_writers;
-mod plan;
+mod planner;
 mod read;
 mod readers;
 mod replies;
@@ -48,9 +48,9 @@ use weida_engine::report;
 use weida_engine::{DeliveryClass, Pattern, RouteId, Template};
 use weida_expr::{Pipeline, ReplyTransform};
 
-pub(super) use self::expressions::descriptor_copy;
+pub(crate) use self::expressions::descriptor_copy;
 use self::graph::{Edge, Vertex};
-use self::plan::Planner;
+use self::planner::Planner;
 use self::resolve::Resolved;
 pub use self::table::{
     Buffer, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions, DeadLetterTo, Dedup,
@@ -64,18 +64,20 @@ pub const REPLY_SUFFIX: &str = ".reply";
 
 /// The parts of the configuration that routes can refer to.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RouteScope<'a> {
+pub(crate) struct RouteScope<'a> {
     /// The whole document.
-    pub(super) root: &'a Section,
-    pub(super) adapters: &'a [AnyAdapter],
+    pub(crate) root: &'a Section,
+    pub(crate) adapters: &'a [AnyAdapter],
     /// The brokers and listeners whose tables were read successfully.
-    pub(super) instances: &'a [AnyInstance],
-    pub(super) listeners: &'a [ListenerAddresses],
-    pub(super) settings: &'a GatewaySettings,
-    pub(super) acl: &'a [AclRule],
+    pub(crate) instances: &'a [AnyInstance],
+    /// The adapters of which no table is missing from `instances`.
+    pub(crate) complete_adapters: &'a [AnyAdapter],
+    pub(crate) listeners: &'a [ListenerAddresses],
+    pub(crate) settings: &'a GatewaySettings,
+    pub(crate) acl: &'a [AclRule],
     /// What that ACL lets weida peers do.
-    pub(super) peers: &'a PathAccess,
-    pub(super) data_dir: &'a Path,
+    pub(crate) peers: &'a PathAccess,
+    pub(crate) data_dir: &'a Path,
 }
 
 impl<'a> RouteScope<'a> {
@@ -93,7 +95,7 @@ impl<'a> RouteScope<'a> {
 }
 
 /// Returns the addresses of the listeners among `instances`.
-pub(super) fn listener_addresses(instances: &[AnyInstance]) -> Vec<ListenerAddresses> {
+pub(crate) fn listener_addresses(instances: &[AnyInstance]) -> Vec<ListenerAddresses> {
     let listeners = instances
         .iter()
         .filter(|instance| instance.listener().is_some());
@@ -106,7 +108,7 @@ pub(super) fn listener_addresses(instances: &[AnyInstance]) -> Vec<ListenerAddre
 }
 
 /// Returns what `acl` lets peers do at the weida listeners among `instances`.
-pub(super) fn path_access(
+pub(crate) fn path_access(
     instances: &[AnyInstance],
     acl: &[AclRule],
     settings: &GatewaySettings,
@@ -120,7 +122,7 @@ pub(super) fn path_access(
 
 /// Reads and checks all routes, and returns the enabled and the disabled ones in file order.
 /// Routes that the gateway adds, for peers, an opposite direction or dead letters, come last.
-pub(super) fn load(
+pub(crate) fn load(
     scope: RouteScope<'_>,
     out: &mut Diagnostics,
 ) -> (Vec<RouteConfig>, Vec<RouteConfig>) {
@@ -208,7 +210,7 @@ pub struct RouteConfig {
     pub weida_address: Option<String>,
 
     /// The `[[route]]` table as written, which only the loader may read.
-    pub(super) section: Section,
+    pub(crate) section: Section,
 }
 
 /// A source that no adapter serves.

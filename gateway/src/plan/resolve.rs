@@ -30,7 +30,7 @@ pub(super) struct Resolved {
     pub(super) reply_transform: Option<Arc<ReplyTransform>>,
     /// What this route and its writers compute from the time of arrival.
     stamps: ArrivalStamps,
-    /// Lacks the fields that need the whole graph, which [`plan`](super::plan) provides.
+    /// Lacks the fields that need the whole graph, which [`planner`](super::planner) provides.
     pub(super) route: Route,
     /// What the engine gets if memory is ample.
     pub(super) settings: RouteSettings,

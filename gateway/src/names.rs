@@ -10,13 +10,13 @@ use weida_engine::report;
 const MAX_NAME_BYTES: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
-pub(super) struct Named {
+pub(crate) struct Named {
     /// A unique name of letters, digits, `-`, `_` and `.`.
     name: String,
 }
 
 /// Returns the `name` of a `[[kind]]` table if it is well-formed and not yet in `taken`.
-pub(super) fn unique_name(
+pub(crate) fn unique_name(
     section: &Section,
     kind: &str,
     taken: &mut HashSet<String>,
@@ -37,7 +37,7 @@ pub(super) fn unique_name(
 }
 
 /// Returns whether `text`, the value of `key`, is a well-formed name or ID.
-pub(super) fn check_spelling(
+pub(crate) fn check_spelling(
     section: &Section,
     key: &str,
     text: &str,
@@ -53,13 +53,13 @@ pub(super) fn check_spelling(
 }
 
 /// Returns the names of all `[[kind]]` tables, including those with errors.
-pub(super) fn names(root: &Section, kind: &str) -> Vec<String> {
+pub(crate) fn names(root: &Section, kind: &str) -> Vec<String> {
     let name = |table: &Section| table.text("name").map(str::to_owned);
     root.sections(kind).iter().filter_map(name).collect()
 }
 
 /// Checks that `key` of `section`, if it is set, is one of the `known` names of `[[key]]` tables.
-pub(super) fn check_reference(
+pub(crate) fn check_reference(
     section: &Section,
     key: &str,
     known: &[String],
@@ -80,7 +80,7 @@ pub(super) fn check_reference(
 
 /// Warns about each of `keys` that is set. `condition` completes the message "`KEY` has no effect
 /// ...".
-pub(super) fn warn_unused(
+pub(crate) fn warn_unused(
     section: &Section,
     keys: &[&str],
     condition: &str,

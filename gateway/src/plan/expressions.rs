@@ -216,7 +216,7 @@ fn check_value_in_names<'a>(
 }
 
 /// Returns where the data folder keeps the content with which the descriptor file `path` last ran.
-pub(in crate::config) fn descriptor_copy(data_dir: &Path, path: &Path) -> PathBuf {
+pub(crate) fn descriptor_copy(data_dir: &Path, path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let digest = Sha256::digest(path.as_os_str().as_encoded_bytes());
     let digits = HEXLOWER.encode(&digest);

@@ -6,12 +6,12 @@ use weida_engine::engine::{Overflow, Unroutable};
 use weida_engine::{AckOn, Level, report};
 
 use super::RouteDraft;
-use crate::config::route::DeadLetterTo;
+use crate::plan::DeadLetterTo;
 
 impl RouteDraft {
     /// Reports the keys that require more than the source and destination can provide, or that have
     /// no effect.
-    pub(in crate::config::route) fn check(&self, out: &mut Diagnostics) {
+    pub(in crate::plan) fn check(&self, out: &mut Diagnostics) {
         if let Some(reason) = self.delivery_limit()
             && self.is_reliable()
         {

@@ -9,8 +9,7 @@ use weida_engine::engine::End;
 use weida_engine::report;
 
 use super::{EndTarget, RouteScope};
-use crate::config::instances::all_tables_were_read;
-use crate::config::names::names;
+use crate::names::names;
 
 const ADD_BROKER_HELP: &str = "add a `[[broker]]` with a `name` and this `url`";
 const ROLES: [RoleKind; 2] = [RoleKind::Broker, RoleKind::Listener];
@@ -102,8 +101,7 @@ fn find_adapter(
         .iter()
         .find(|adapter| adapter.end_key == Some(key))
     {
-        let is_complete =
-            all_tables_were_read(adapter, scope.instances, scope.root, scope.adapters);
+        let is_complete = scope.complete_adapters.contains(adapter);
         return is_complete.then(|| (adapter.clone(), "".into()));
     }
     find_instance(scope, section, key, end, out)

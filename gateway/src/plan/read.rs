@@ -10,7 +10,7 @@ use weida_engine::{RouteId, report};
 
 use super::guarantee::RouteDraft;
 use super::{OwnSource, RouteOptions, RouteScope, ends, paths, peer_writers, readers, timer};
-use crate::config::names::{check_spelling, unique_name};
+use crate::names::{check_spelling, unique_name};
 
 /// Reads the routes of one configuration.
 pub(super) struct RouteReader<'a> {

@@ -4,7 +4,7 @@ use weida_engine::config::Diagnostics;
 use weida_engine::report;
 
 use super::{Hop, TopicPattern, overlap};
-use crate::config::RouteConfig;
+use crate::plan::RouteConfig;
 
 pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
     if !routes.iter().any(|route| route.route.is_request) {
