@@ -1,11 +1,14 @@
 //! The settings of a route's engine. `docs/reference/configuration/route.md` describes their keys.
 
+mod guarantees;
+
 use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+pub use super::guarantee::DeadLetterTarget;
 use super::guarantee::{DeliveryPlan, Guarantee, Keeps, Policy, UnroutableBasis};
 use super::rate::Rate;
 use crate::message::envelope::{Envelope, SourceKind};
@@ -360,19 +363,6 @@ pub enum Overflow {
     DropOldest,
     /// The message is written to the spool, as is any message that is not delivered promptly.
     Spill,
-}
-
-/// The destination of rejected messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DeadLetterTarget {
-    /// Write the message to [`RouteStore::dead_letter`](super::RouteStore::dead_letter).
-    Store,
-    /// Reject the message to its source. If that source is gone, the message goes to the store.
-    Source,
-    /// Stop the route until an operator resumes it.
-    Stop,
-    /// Count the message as dropped and reject it to its source.
-    Discard,
 }
 
 /// The settings for deduplication.

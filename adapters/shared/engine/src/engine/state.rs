@@ -78,6 +78,7 @@ mod reject;
 mod replies;
 mod report;
 mod retry;
+mod retry_budget;
 mod rows;
 mod saturation;
 mod sender;

@@ -5,7 +5,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::failures::{Failure, FailureRates, Step};
-use super::status::Status;
 use super::{OutcomeClass, RouteCore, State, classify};
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::metrics::{LatencyRecorder, RouteState};
@@ -48,12 +47,20 @@ pub(crate) struct Activity {
     /// When a message that was sent last left the route, or the empty route last got one.
     last_movement: Option<Instant>,
     lag: Option<Lag>,
-    /// The configuration and the status of a timer whose last tick has failed. A tick takes the
-    /// wait of its key with it when it expires, so the route would look healthy until the next
-    /// failure.
-    failed_ticks: Option<(u64, Status)>,
+    failed_ticks: Option<FailedTicks>,
     pub(crate) latency: LatencyRecorder,
     pub(crate) attempt_time: LatencyRecorder,
+}
+
+/// The failures of a timer's ticks since the last success. A tick takes the wait of its key with it
+/// when it expires, so the route would otherwise look healthy until the next failure.
+#[derive(Debug)]
+pub(super) struct FailedTicks {
+    /// The configuration whose timer it is.
+    epoch: u64,
+    pub(super) state: RouteState,
+    pub(super) reason: Reason,
+    pub(super) since: Instant,
 }
 
 /// The latest report of the messages that wait at the source.
@@ -99,15 +106,18 @@ impl Activity {
     /// Keeps a route that carries ticks in `state` until one succeeds.
     pub(super) fn record_failed_tick(&mut self, state: RouteState, reason: &Reason, now: Instant) {
         if self.carries_ticks {
-            let since = self.failed_ticks().and_then(|status| status.since);
-            let status = Status::new(state, reason.clone(), since.or(Some(now)));
-            self.failed_ticks = Some((self.epoch, status));
+            self.failed_ticks = Some(FailedTicks {
+                epoch: self.epoch,
+                state,
+                reason: reason.clone(),
+                since: self.failed_ticks().map_or(now, |ticks| ticks.since),
+            });
         }
     }
 
-    pub(super) fn failed_ticks(&self) -> Option<&Status> {
-        let (epoch, status) = self.failed_ticks.as_ref()?;
-        (*epoch == self.epoch).then_some(status)
+    pub(super) fn failed_ticks(&self) -> Option<&FailedTicks> {
+        let ticks = self.failed_ticks.as_ref()?;
+        (ticks.epoch == self.epoch).then_some(ticks)
     }
 
     pub(super) fn forget_failed_ticks(&mut self) {

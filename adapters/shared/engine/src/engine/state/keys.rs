@@ -14,7 +14,7 @@ use super::evidence::{Evidence, KeyEvidence};
 use super::key_state::{KeyState, Wait};
 use super::memory::Entries;
 use super::order::Overtaking;
-use super::read::RetryBudget;
+use super::retry_budget::RetryBudget;
 use super::standings::Standings;
 use super::turns::Rank;
 use super::window::SendWindow;

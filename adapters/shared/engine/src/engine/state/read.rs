@@ -2,7 +2,7 @@
 //!
 //! | Order | Rows | Limited by |
 //! | --- | --- | --- |
-//! | 1 | those that waiting keys need for a retry | [`RetryBudget`] |
+//! | 1 | those that waiting keys need for a retry | [`retry_budget`](super::retry_budget) |
 //! | 2 | the skipped rows of keys whose wait has ended, oldest first | the buffer |
 //! | 3 | those at the cursor | the buffer, and the room for skipped rows |
 
@@ -10,10 +10,9 @@ use std::ops::Range;
 
 use tokio::time::Instant;
 
-use super::key_state::WaitCause;
 use super::keys::{Key, Keys};
 use super::sender::key_of;
-use super::spool::Spool;
+use super::spool::{READ_ROWS, Spool};
 use super::{ENTRY_OVERHEAD, PendingMessage, Phase, RouteCore, Row};
 use crate::engine::counters::MessageKind;
 use crate::engine::settings::RouteSettings;
@@ -21,39 +20,8 @@ use crate::engine::store::{Rows, SpoolRow};
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{DropCause, Outcome};
 
-/// The most rows in one read.
-pub(super) const READ_ROWS: usize = 128;
 /// How many keys are searched for one that may read into a full buffer.
 const MAX_SEARCHED_KEYS: usize = 16;
-
-/// The rate at which waiting keys may read rows for their retries, so that any number of them
-/// leaves the store and the destination to the others. It doubles while retries succeed.
-#[derive(Debug, Default)]
-pub(super) struct RetryBudget(usize);
-
-impl RetryBudget {
-    const PER_TICK: usize = READ_ROWS;
-    /// An uncertain failure is expensive for the destination, which may have to split a batch.
-    const UNCERTAIN_COST: usize = 16;
-
-    /// Refills the budget for the time of this many ticks.
-    pub(super) fn on_tick(&mut self, ticks: u32) {
-        self.0 = self.0.max(Self::PER_TICK * ticks as usize);
-    }
-
-    pub(super) fn on_recovery(&mut self) {
-        self.0 = (self.0 + 2 * Self::UNCERTAIN_COST).min(READ_ROWS * Self::UNCERTAIN_COST);
-    }
-
-    fn spend(&mut self, key: &Key) {
-        let is_uncertain = key
-            .wait()
-            .is_some_and(|wait| wait.cause == WaitCause::Uncertain);
-        let is_costly = is_uncertain && key.probe().is_none();
-        let cost = if is_costly { Self::UNCERTAIN_COST } else { 1 };
-        self.0 = self.0.saturating_sub(cost);
-    }
-}
 
 /// The kind of the next read, with its most rows.
 #[derive(Debug)]
@@ -106,10 +74,10 @@ impl NextRead {
             Self::Retries(limit) => {
                 let mut rows = Vec::new();
                 for ((_, seq), id) in keys.needs_retry_row.iter().take(limit) {
-                    if keys.retry_budget.0 == 0 {
+                    if keys.retry_budget.is_spent() {
                         break;
                     }
-                    keys.retry_budget.spend(&keys.table[id]);
+                    keys.retry_budget.spend(keys.table[id].wait());
                     rows.push((*seq, *id));
                 }
                 rows.sort_unstable();
@@ -181,7 +149,7 @@ impl RouteCore {
         // Sources refill a full buffer at once, and it may be full of messages that wait for this
         // row.
         let may_overdraw = is_sink_idle || !self.shares.is_overdrawn(READ_ROWS, usage);
-        let has_retries = !keys.needs_retry_row.is_empty() && keys.retry_budget.0 > 0;
+        let has_retries = !keys.needs_retry_row.is_empty() && !keys.retry_budget.is_spent();
         if has_retries && (limit > 0 || may_overdraw) {
             return Some(NextRead::Retries(limit.max(1)));
         }

@@ -30,6 +30,8 @@ pub(super) use self::backlog::Backlog;
 use self::marks::Marks;
 use super::sender::Sender;
 
+/// The most rows in one read.
+pub(super) const READ_ROWS: usize = 128;
 /// The most messages that wait to be written.
 const MAX_ARRIVING: usize = 1024;
 /// The most rows that the reader has to ignore.

@@ -46,11 +46,7 @@ pub struct Status {
 }
 
 impl Status {
-    pub(super) fn new(
-        state: RouteState,
-        reason: impl Into<Reason>,
-        since: Option<Instant>,
-    ) -> Self {
+    fn new(state: RouteState, reason: impl Into<Reason>, since: Option<Instant>) -> Self {
         Self {
             state,
             reason: Some(reason.into()),
@@ -184,7 +180,10 @@ impl Snapshot<'_> {
             problems.push(Status::new(state, wait.reason.clone(), since));
         }
         problems.extend(stall);
-        problems.extend(self.activity.failed_ticks().cloned());
+        if let Some(ticks) = self.activity.failed_ticks() {
+            let reason = ticks.reason.clone();
+            problems.push(Status::new(ticks.state, reason, Some(ticks.since)));
+        }
         // An outage that began while the route was failing only hides the failures.
         let began = problems.iter().filter_map(|problem| problem.since).min();
         if let Some(began) = began
