@@ -39,7 +39,7 @@
 //!
 //! # Terms
 //!
-//! - An *entry* is a message in memory, and a *row* is its copy in the spool.
+//! - An [*entry*](entry) is a message in memory, and a *row* is its copy in the spool.
 //! - A *key* is an ordering key: usually the topic, together with the site if there is one. A
 //!   *site* is a gateway that has linked to this one. A *sender* is a site, a client or a broker.
 //!   A key's messages are always sent in order, and a sender's unless one of its keys waits.
@@ -63,9 +63,11 @@ mod complete;
 mod controls;
 mod dead_letters;
 mod dispatch;
+mod entry;
 mod evidence;
 mod failures;
 mod head_of_line;
+mod history;
 mod isolate;
 mod key_state;
 mod keys;
@@ -109,11 +111,13 @@ pub(crate) use self::complete::{OutcomeClass, action, classify};
 pub(crate) use self::controls::Pause;
 use self::controls::{Controls, Phase, Shutdown};
 use self::dead_letters::PendingDeadLetters;
+use self::entry::{Custody, Entry, Row, SendOrder, State, Timeout};
 use self::evidence::Evidence;
+use self::history::{Doubt, Failures, Reordering};
 use self::keys::Keys;
 use self::loss_log::LossLog;
 use self::memory::Entries;
-use self::order::{Confirmation, SendLists, SendOrder};
+use self::order::SendLists;
 use self::outage::Outage;
 use self::replies::PendingReplies;
 use self::report::Reports;
@@ -128,15 +132,15 @@ pub use self::status::Status;
 use self::throttle::Throttle;
 use self::ticks::OverdueTicks;
 use self::timers::RouteClock;
-use self::turns::{Rank, Turns};
+use self::turns::Turns;
 use self::window::SendWindow;
 use super::call_limit::KeyStanding;
 use super::counters::Counters;
-use super::dedup::{DedupCache, DedupId};
+use super::dedup::DedupCache;
 use super::guarantee::{Guarantee, KeepingReaders};
 use super::settings::{Ordering, RouteSettings, SpoolPlan, WhenSlow};
 use super::store::SpoolContents;
-use super::{ConnectionState, Span, SpanEvent};
+use super::{ConnectionState, Span};
 use crate::engine::ack::AckTag;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
@@ -342,113 +346,6 @@ impl PendingMessage {
     }
 }
 
-/// A message in memory.
-#[derive(Debug)]
-struct Entry {
-    envelope: Arc<Envelope>,
-    seq: u64,
-    key: u64,
-    sender: Sender,
-    /// See [`turns`]. 0 until the entry is queued.
-    turn: u64,
-    guarantee: Guarantee,
-    has_passed_backlog: bool,
-    size: usize,
-    state: State,
-    row: Row,
-    /// The source that waits for the outcome.
-    source: Option<(SourceId, AckTag)>,
-    /// Whether the source will redeliver the message, so that it must not be retried.
-    recalled: bool,
-    /// See [`Completer::exempt_from_limits`](crate::Completer::exempt_from_limits).
-    is_exempt_from_limits: bool,
-    /// Whether the delivery has its reply, and waits only for the route that carries it on.
-    is_answered: bool,
-    /// Whether an earlier delivery attempt failed.
-    retried: bool,
-    /// Whether the last attempt had an unknown outcome.
-    may_have_arrived: bool,
-    /// Whether any attempt had an unknown outcome.
-    was_unconfirmed: bool,
-    /// Attempts that may have reached the destination.
-    attempts: u32,
-    /// The number of connection losses while this message was in flight.
-    connection_losses: u32,
-    has_failed_uncertainly: bool,
-    order: SendOrder,
-    /// The destination's confirmation, while earlier messages of the key have no final outcome.
-    accepted: Option<Box<Confirmation>>,
-    /// Whether the message has been accepted ahead of an earlier one of its key.
-    has_overtaken: bool,
-    /// Whether the row exists only because of [`report`] or to relieve the source, so that it is no
-    /// reason to wait for a subscriber.
-    has_incidental_row: bool,
-    admitted_at: Instant,
-    sent_at: Option<Instant>,
-    /// The value of the route's `RouteClock` at admission.
-    clock: Duration,
-    /// The end of the request's timeout, or of the route's lifetime for the message.
-    timeout_at: Option<Instant>,
-    /// Whether the timeout has halted the route, after which it no longer applies.
-    has_timed_out: bool,
-    span: Option<Box<dyn Span>>,
-}
-
-impl Entry {
-    /// Returns whether this is one attempt of a request, which is neither retried nor spooled.
-    const fn is_request(&self) -> bool {
-        matches!(self.guarantee, Guarantee::Request)
-    }
-
-    fn redelivers(&self) -> bool {
-        self.envelope.is_kept_by_source()
-    }
-
-    fn record(&mut self, event: SpanEvent<'_>) {
-        if let Some(span) = &mut self.span {
-            span.record(event);
-        }
-    }
-
-    fn deadline(&self) -> Option<Instant> {
-        self.timeout_at
-            .into_iter()
-            .chain(self.envelope.deadline())
-            .min()
-    }
-
-    const fn rank(&self) -> Rank {
-        (self.turn, self.seq)
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// Waiting to be appended to the spool.
-    Spilling,
-    /// Waiting for the end of its topic's interval. See [`report`].
-    Held,
-    /// In `ready`, or in the queue of its key.
-    Queued,
-    /// At the sink.
-    InFlight {
-        serial: u64,
-        epoch: u64,
-        dedup_id: Option<DedupId>,
-    },
-    /// Waiting for the dead-letter store.
-    DeadLettering,
-}
-
-/// Whether a message has a row in the spool.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Row {
-    None,
-    /// A write has been requested, or has failed and may have happened.
-    Pending,
-    Written,
-}
-
 impl RouteCore {
     /// Creates a route that is closed until it is configured. `spool` is `None` without a store.
     pub(crate) fn new(
@@ -613,8 +510,8 @@ impl RouteCore {
         self.may_expire |= !self.entries.is_empty();
         for (_, entry) in self.entries.iter_mut() {
             correct(Arc::make_mut(&mut entry.envelope));
-            if !entry.is_request() && !entry.has_timed_out {
-                entry.timeout_at = self.settings.timeout_at(&entry.envelope);
+            if !entry.is_request() && entry.timeout != Timeout::Spent {
+                entry.timeout = Timeout::new(self.settings.timeout_at(&entry.envelope));
             }
         }
     }
@@ -631,7 +528,7 @@ impl RouteCore {
         let may_be_interrupted = |entry: &Entry| {
             matches!(entry.state, State::InFlight { .. })
                 && entry.row == Row::None
-                && (entry.source.is_some() || !entry.guarantee.resends())
+                && (entry.custody.source().is_some() || !entry.guarantee.resends())
         };
         let entries = self
             .entries
@@ -712,12 +609,12 @@ impl RouteCore {
         let shutdown = self.controls.shutdown;
         let is_paused = self.controls.pause == Pause::Everything;
         let can_be_left = |entry: &Entry| match entry.row {
-            Row::Written => entry.state == State::Queued,
+            Row::Written(_) => entry.state == State::Queued,
             // No sender waits for such a write, and a steady input would always have one.
-            Row::Pending => {
+            Row::Pending(_) => {
                 shutdown == Shutdown::Delivering
                     && entry.state == State::Spilling
-                    && entry.source.is_none()
+                    && entry.custody.source().is_none()
             }
             // Waiting would not get such a message delivered.
             Row::None => {
@@ -725,7 +622,7 @@ impl RouteCore {
                 let is_stored_later = shutdown.stores_entry(entry, &self.settings);
                 let is_given_up =
                     entry.has_passed_backlog || (is_paused && shutdown != Shutdown::No);
-                is_stuck && (is_given_up || (is_stored_later && entry.source.is_none()))
+                is_stuck && (is_given_up || (is_stored_later && entry.custody.source().is_none()))
             }
         };
         let entries = self.entries.one_way().filter(|entry| !can_be_left(entry));
@@ -795,9 +692,10 @@ impl RouteCore {
         }
         self.adopt_ordering(&message.envelope);
         let guarantee = message.guarantee(&self.settings);
-        let source = source.zip(message.tag);
-        if let Some((id, _)) = source {
+        let mut custody = Custody::Route;
+        if let Some((id, tag)) = source.zip(message.tag) {
             self.sources.add_entry(id);
+            custody = Custody::Source(id, tag);
         }
         let envelope = message.envelope;
         let timeout_at = self.settings.timeout_at(&envelope);
@@ -822,25 +720,18 @@ impl RouteCore {
             size,
             state: State::Queued,
             row: Row::None,
-            source,
-            recalled: false,
-            is_exempt_from_limits: false,
-            is_answered: false,
-            retried: false,
-            may_have_arrived: false,
-            was_unconfirmed: false,
+            custody,
+            timeout: Timeout::new(timeout_at),
             attempts: 0,
             connection_losses: 0,
-            has_failed_uncertainly: false,
+            failures: Failures::None,
+            doubt: Doubt::None,
+            reordering: Reordering::None,
             order: SendOrder::default(),
             accepted: None,
-            has_overtaken: false,
-            has_incidental_row: false,
             admitted_at: now,
             sent_at: None,
             clock: self.clock.elapsed,
-            timeout_at,
-            has_timed_out: false,
             span: message.span,
         })
     }

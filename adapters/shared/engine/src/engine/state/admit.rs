@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::admission::{Admission, AdmissionCheck};
+use super::entry::Timeout;
 use super::sender::key_of;
 use super::spool_policy::{KeyIsolation, SpoolReason};
 use super::{
@@ -165,9 +166,7 @@ impl RouteCore {
     ) {
         self.sources.append(id, batch, now);
 
-        let is_recalled = |entry: &Entry| {
-            entry.redelivers() && entry.source.is_some_and(|(source, _)| source == id)
-        };
+        let is_recalled = |entry: &Entry| entry.redelivers() && entry.custody.source() == Some(id);
         // Only a retry can show that the stall has ended. A timer's next tick is such a retry.
         let kept = if self.outage.is_stalled() && self.settings.tick_period.is_none() {
             self.keys.kept_during_stall(&self.entries)
@@ -182,7 +181,7 @@ impl RouteCore {
                     self.acknowledge(index, AckAction::Requeue, Outcome::Unavailable, now);
                 }
                 // Later messages of its key may already be in the spool, and would overtake it.
-                State::Queued if entry.row == Row::Pending => {}
+                State::Queued if entry.row.is_pending() => {}
                 State::Queued => {
                     self.dequeue(index, now);
                     self.finish(index, Outcome::Unavailable, now);
@@ -193,7 +192,9 @@ impl RouteCore {
                     }
                     // The sink still has the message, so it returns only if this attempt fails. One
                     // with a row stays, because the spool takes it over from the source.
-                    self.entries[index].recalled = entry.row == Row::None;
+                    if entry.row == Row::None {
+                        self.entries[index].custody.recall();
+                    }
                 }
                 State::Spilling | State::Held | State::DeadLettering => {}
             }
@@ -426,7 +427,7 @@ impl RouteCore {
         } else {
             !entry.key
         };
-        entry.timeout_at = Some(deadline);
+        entry.timeout = Timeout::At(deadline);
         self.may_expire = true;
         // The route has changed since it admitted the request.
         if self.controls.is_closed()

@@ -1,6 +1,6 @@
 //! Limits the rows of the messages that a route [keeps while it has room](crate::Keeps::WhileRoom).
 
-use super::{ENTRY_OVERHEAD, Entry, Row};
+use super::{ENTRY_OVERHEAD, Entry};
 use crate::engine::store::SpoolContents;
 
 /// The assumed size of a row without its payload, topic and headers.
@@ -51,7 +51,7 @@ impl AdoptedRows {
 
     /// Records that an entry's row is no longer pending, if it was.
     pub(super) fn end_write(&mut self, entry: &Entry) {
-        if entry.envelope.is_kept_while_room() && entry.row == Row::Pending {
+        if entry.envelope.is_kept_while_room() && entry.row.is_pending() {
             self.pending_bytes = self.pending_bytes.saturating_sub(row_bytes(entry));
         }
     }

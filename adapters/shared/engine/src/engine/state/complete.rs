@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use super::entry::Awaits;
+use super::history::Doubt;
 use super::replies::PendingReplies;
 use super::report::Reports;
 use super::ticks::OverdueTicks;
@@ -119,7 +121,9 @@ impl RouteCore {
         }
         self.replies.end(id, CallResult::Succeeded, now);
         let entry = &mut self.entries[id.index];
-        entry.is_answered = true;
+        if let State::InFlight { awaits, .. } = &mut entry.state {
+            *awaits = Awaits::ReplyRoute;
+        }
         Some(Arc::clone(&entry.envelope))
     }
 
@@ -142,12 +146,14 @@ impl RouteCore {
         // Where a key has only one message in flight, an exemption would let the next overtake it.
         if !self.is_pending(id)
             || self.sink.allows_one_per_key(&self.settings)
-            || self.entries[id.index].is_exempt_from_limits
+            || self.entries[id.index].is_exempt_from_limits()
         {
             return;
         }
         let entry = &mut self.entries[id.index];
-        entry.is_exempt_from_limits = true;
+        if let State::InFlight { is_exempt, .. } = &mut entry.state {
+            *is_exempt = true;
+        }
         self.window.exempt(entry.size);
         let key_id = entry.key;
         let next = entry.order.next;
@@ -284,9 +290,8 @@ impl RouteCore {
         if class.spends_an_attempt() {
             entry.attempts += 1;
         }
-        entry.may_have_arrived = class == OutcomeClass::Indeterminate;
-        if entry.may_have_arrived {
-            entry.was_unconfirmed = true;
+        if class == OutcomeClass::Indeterminate {
+            entry.doubt = Doubt::LastAttempt;
             self.counters.indeterminate += 1;
         }
         let reason = || reason.unwrap_or_else(|| describe(&outcome));
@@ -372,8 +377,7 @@ impl RouteCore {
         self.counters.indeterminate += 1;
         let entry = &mut self.entries[index];
         entry.attempts += 1;
-        entry.may_have_arrived = true;
-        entry.was_unconfirmed = true;
+        entry.doubt = Doubt::LastAttempt;
         let shutdown = self.controls.shutdown;
         if entry.is_ended_by(OutcomeClass::Indeterminate, shutdown, &self.settings) {
             self.finish(index, Outcome::Indeterminate, now);
@@ -393,17 +397,17 @@ impl RouteCore {
             serial,
             epoch,
             dedup_id,
+            is_exempt: was_exempt,
+            ..
         } = std::mem::replace(&mut entry.state, State::Queued)
         else {
             return;
         };
         let id = DeliveryId { serial, index };
         self.replies.end(id, CallResult::Unanswered, now);
-        if entry.recalled {
+        if entry.custody.is_recalled() {
             self.overdue_ticks.remove(&entry.envelope);
         }
-        entry.is_answered = false;
-        let was_exempt = std::mem::take(&mut entry.is_exempt_from_limits);
         let exempt_size = was_exempt.then_some(entry.size);
         self.window.remove(exempt_size, epoch != self.epoch);
         // `exempt_from_limits` has already subtracted an exempt message from its key.
@@ -429,12 +433,12 @@ impl RouteCore {
         }
         // A spooled message was timed when its row was written, and `finish_request` times a
         // request.
-        if entry.row != Row::Written && !entry.is_request() {
+        if !entry.row.is_written() && !entry.is_request() {
             self.activity
                 .latency
                 .record(entry.envelope.received_at, now);
         }
-        if let Some((id, tag)) = entry.source.take() {
+        if let Some((id, tag)) = entry.custody.release() {
             let ack = Ack {
                 tag,
                 action,
@@ -538,7 +542,7 @@ impl RouteCore {
         }
         for index in self.entries.select(|_| true) {
             let entry = &self.entries[index];
-            if entry.row == Row::Written {
+            if entry.row.is_written() {
                 first_row = first_row.min(entry.seq);
                 self.unload(index);
             } else if matches!(entry.state, State::InFlight { .. }) {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Entry, Row, State};
+use super::{Entry, State};
 use crate::engine::store::DeadLetter;
 use crate::message::outcome::{DropCause, Reason};
 
@@ -60,7 +60,7 @@ impl PendingDeadLetters {
             cause,
             reason,
             attempts: entry.attempts,
-            row: (entry.row == Row::Written).then_some(entry.seq),
+            row: entry.row.is_written().then_some(entry.seq),
         };
         let step = if halts { Step::Halted } else { Step::New };
         let pending = PendingDeadLetter {

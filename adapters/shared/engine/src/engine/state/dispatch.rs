@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
+use super::entry::{Awaits, Rank};
+use super::history::Reordering;
 use super::keys::Keys;
-use super::turns::{Rank, Turns};
+use super::turns::Turns;
 use super::window::SendWindow;
 use super::{Entry, RouteCore, State};
 use crate::engine::call_limit::{CallRoom, KeyStanding};
@@ -93,7 +95,7 @@ impl Keys {
 impl Entry {
     fn dedup_id(&self, cache: Option<&DedupCache>) -> Option<DedupId> {
         // The route repeats this message on purpose, and the cache has it as delivered.
-        if self.has_overtaken {
+        if self.reordering != Reordering::None {
             return None;
         }
         cache?.id(&self.envelope)
@@ -274,15 +276,18 @@ impl RouteCore {
             serial,
             epoch: self.epoch,
             dedup_id,
+            awaits: Awaits::Sink,
+            is_exempt: false,
         };
         entry.sent_at = Some(now);
         // A row does not have this flag, nor does a message from before the route carried requests.
         if self.settings.requests.is_some() && !entry.is_request() && !entry.envelope.is_one_way {
             Arc::make_mut(&mut entry.envelope).is_one_way = true;
         }
-        if entry.may_have_arrived || entry.accepted.is_some() {
+        if entry.may_have_arrived() {
             self.counters.duplicates_possible += 1;
-            entry.may_have_arrived = false;
+            entry.doubt = entry.doubt.after_resend();
+            entry.reordering = entry.reordering.after_resend();
             entry.accepted = None;
         }
         let mut envelope = Arc::clone(&entry.envelope);
@@ -291,7 +296,7 @@ impl RouteCore {
             let earliest = envelope
                 .deliver_by
                 .into_iter()
-                .chain(entry.timeout_at)
+                .chain(entry.timeout.end())
                 .min();
             Arc::make_mut(&mut envelope).deliver_by = earliest;
         }

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use super::buffer_shares::{Amount, SHARE_OF_FREE};
 use super::head_of_line::HeadOfLine;
+use super::history::Reordering;
 use super::key_state::{Attempts, WaitCause};
 use super::saturation::MIN_WINDOW;
 use super::spool::READ_ROWS;
@@ -74,7 +75,9 @@ impl RouteCore {
                 let entry = &self.entries[*index];
                 // A row does not record that its message has overtaken another, and a probe is
                 // about to be sent.
-                entry.row == Row::Written && !entry.has_overtaken && wait.probe != Some(entry.seq)
+                entry.row.is_written()
+                    && entry.reordering == Reordering::None
+                    && wait.probe != Some(entry.seq)
             };
             unloaded.extend(key.queue.indices().skip(1).filter(can_unload));
             // The evidence against a message needs it in memory.

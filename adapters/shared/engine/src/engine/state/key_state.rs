@@ -18,6 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Entry;
+use super::history::{Doubt, Failures};
 use crate::message::outcome::Reason;
 use crate::metrics::{RetryCause, RouteState};
 
@@ -72,27 +73,27 @@ pub(super) struct Wait {
 pub(super) struct Attempts {
     pub(super) seq: u64,
     count: u32,
-    has_failed_uncertainly: bool,
-    was_unconfirmed: bool,
+    failures: Failures,
+    doubt: Doubt,
     clock: Duration,
 }
 
 impl Attempts {
-    pub(super) const fn of(entry: &Entry) -> Self {
+    pub(super) fn of(entry: &Entry) -> Self {
         Self {
             seq: entry.seq,
             count: entry.attempts,
-            has_failed_uncertainly: entry.has_failed_uncertainly,
-            was_unconfirmed: entry.was_unconfirmed,
+            failures: entry.failures.max(Failures::Retried),
+            // `unload` counts the possible duplicate.
+            doubt: entry.doubt.after_resend(),
             clock: entry.clock,
         }
     }
 
     pub(super) const fn restore(self, entry: &mut Entry) {
-        entry.retried = true;
         entry.attempts = self.count;
-        entry.has_failed_uncertainly = self.has_failed_uncertainly;
-        entry.was_unconfirmed = self.was_unconfirmed;
+        entry.failures = self.failures;
+        entry.doubt = self.doubt;
         entry.clock = self.clock;
     }
 }

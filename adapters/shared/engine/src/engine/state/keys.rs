@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::entry::Rank;
 use super::evidence::{Evidence, KeyEvidence};
 use super::key_state::{KeyState, Wait};
 use super::memory::Entries;
 use super::order::Overtaking;
 use super::retry_budget::RetryBudget;
 use super::standings::Standings;
-use super::turns::Rank;
 use super::window::SendWindow;
 use super::{Entry, RouteCore, Row, State};
 use crate::engine::call_limit::KeyStanding;
@@ -131,7 +131,7 @@ impl Keys {
             Key {
                 in_flight: in_flight
                     .take(window.in_flight())
-                    .filter(|entry| entry.key == id && !entry.is_exempt_from_limits)
+                    .filter(|entry| entry.key == id && !entry.is_exempt_from_limits())
                     .count(),
                 ..Key::default()
             }
@@ -156,7 +156,7 @@ impl Keys {
 
     /// Returns whether an entry holds up other keys, because its key or its consumer is stalled.
     pub(super) fn blocks_others(&self, entry: &Entry) -> bool {
-        entry.is_exempt_from_limits || self.table.get(&entry.key).is_some_and(Key::blocks_others)
+        entry.is_exempt_from_limits() || self.table.get(&entry.key).is_some_and(Key::blocks_others)
     }
 
     /// Ends a key's retry backoff, unless the outcome belongs to a message sent before the failure.

@@ -4,6 +4,7 @@ use std::ops::{Index, IndexMut};
 
 use slab::Slab;
 
+use super::entry::Awaits;
 use super::{Entry, SourceId, State};
 use crate::engine::sink::DeliveryId;
 
@@ -54,7 +55,14 @@ impl Entries {
 
     /// Returns whether a delivery is pending, and has no reply yet either.
     pub(super) fn awaits_sink(&self, id: DeliveryId) -> bool {
-        self.pending(id).is_some_and(|entry| !entry.is_answered)
+        let state = self.pending(id).map(|entry| entry.state);
+        matches!(
+            state,
+            Some(State::InFlight {
+                awaits: Awaits::Sink,
+                ..
+            })
+        )
     }
 
     pub(super) fn iter(&self) -> slab::Iter<'_, Entry> {
@@ -94,7 +102,9 @@ impl Entries {
     /// Clears the references to a removed source, whose ID will be reused.
     pub(super) fn detach_source(&mut self, id: SourceId) {
         for (_, entry) in &mut self.slab {
-            entry.source.take_if(|(source, _)| *source == id);
+            if entry.custody.source() == Some(id) {
+                entry.custody.release();
+            }
         }
     }
 }

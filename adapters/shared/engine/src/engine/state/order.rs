@@ -21,6 +21,8 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
+use super::entry::SendOrder;
+use super::history::{Confirmation, Doubt, Failures, Reordering};
 use super::memory::Entries;
 use super::{Entry, RouteCore, SinkState};
 use crate::engine::settings::{Ordering, RouteSettings};
@@ -88,21 +90,6 @@ impl SendLists {
     }
 }
 
-/// The neighbours of an entry among the messages of its key that are in flight.
-#[derive(Debug, Default, Clone, Copy)]
-pub(super) struct SendOrder {
-    pub(super) previous: Option<usize>,
-    pub(super) next: Option<usize>,
-    is_linked: bool,
-}
-
-/// The confirmation of a message that cannot be finished yet.
-#[derive(Debug)]
-pub(super) struct Confirmation {
-    pub(super) outcome: Outcome,
-    pub(super) at: Instant,
-}
-
 /// The latest success of a message that has earlier ones of its key waiting.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Overtaking {
@@ -121,7 +108,7 @@ impl Entry {
 
     /// Returns whether the route may send the message again to restore the order.
     const fn may_be_resent(&self) -> bool {
-        self.guarantee.resends() && !self.recalled
+        self.guarantee.resends() && !self.custody.is_recalled()
     }
 
     /// Returns whether the route may give up this queued message, to make room or after its
@@ -185,7 +172,7 @@ impl RouteCore {
         for index in self.entries.select(is_deferred) {
             self.leave_sink(index, true, now);
             let entry = &mut self.entries[index];
-            entry.has_overtaken = true;
+            entry.reordering = Reordering::Overtook;
             let Entry { key, seq, .. } = *entry;
             let key = self.keys.get_or_add(key, &self.entries, &self.window);
             let seq = key.overtaken.map_or(seq, |later| later.seq.max(seq));
@@ -207,7 +194,8 @@ impl RouteCore {
         let key_id = entry.key;
         let seq = entry.seq;
         // A pipelined destination that answered a later message first has passed over this one.
-        let may_be_known = entry.was_unconfirmed && self.sink.allows_one_per_key(&self.settings);
+        let may_be_known =
+            entry.doubt != Doubt::None && self.sink.allows_one_per_key(&self.settings);
         let Some(key) = self.keys.table.get_mut(&key_id) else {
             return;
         };
@@ -220,7 +208,7 @@ impl RouteCore {
                 if later.accepted.take().is_none() {
                     continue;
                 }
-                later.may_have_arrived = true;
+                later.reordering = Reordering::MustRepeat;
                 later.clock = self.clock.elapsed;
                 // A destination that discards duplicates must not discard this copy, unless it may
                 // have had the earlier message all along.
@@ -232,7 +220,7 @@ impl RouteCore {
         // Even where nothing is resent, this success is evidence against an earlier message that
         // has failed.
         let first = key.queue.front().map(|(_, first)| &self.entries[first]);
-        let is_evidence = first.is_some_and(|first| first.has_failed_uncertainly);
+        let is_evidence = first.is_some_and(|first| first.failures == Failures::Uncertain);
         let has_overtaken = key.first_seq().is_some_and(|first| first < seq);
         if has_overtaken && (may_resend || is_evidence || overtaken.is_some()) {
             key.overtaken = Some(Overtaking { seq, at: now });
@@ -240,7 +228,7 @@ impl RouteCore {
         if has_overtaken && may_resend {
             let entry = &mut self.entries[index];
             entry.accepted = Some(Box::new(Confirmation { outcome, at: now }));
-            entry.has_overtaken = true;
+            entry.reordering = Reordering::Overtook;
             self.enqueue(index, now);
         } else {
             self.finish(index, outcome, now);

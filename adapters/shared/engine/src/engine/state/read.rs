@@ -10,6 +10,7 @@ use std::ops::Range;
 
 use tokio::time::Instant;
 
+use super::entry::RowPurpose;
 use super::keys::{Key, Keys};
 use super::sender::key_of;
 use super::spool::{READ_ROWS, Spool};
@@ -241,9 +242,10 @@ impl RouteCore {
         let entry = &mut self.entries[index];
         // A skipped row keeps its key across a reload that changes the ordering.
         entry.key = key;
-        entry.row = if is_removed { Row::None } else { Row::Written };
         if is_removed {
             self.adopted_rows.remove(entry);
+        } else {
+            entry.row = Row::Written(RowPurpose::Delivery);
         }
         let wait = self.keys.table.get(&key).and_then(Key::wait);
         // A row has no count of attempts, so the key has kept that while the message was on disk.

@@ -6,8 +6,9 @@ use tokio::time::Instant;
 use tracing::error;
 
 use super::dead_letters::PendingDeadLetter;
+use super::entry::Timeout;
 use super::failures::Step;
-use super::{RouteCore, Row};
+use super::{RouteCore, Row, SourceId};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
 use crate::engine::guarantee::Guarantee;
@@ -60,8 +61,8 @@ impl RouteCore {
             return self.finish_with_reason(index, outcome, Some(&reason), now);
         }
         // A replayed message has no broker that could keep it.
-        let is_at_broker = |(id, _): (usize, _)| !self.sources[id].options.replay;
-        let can_return = entry.row == Row::None && entry.source.is_some_and(is_at_broker);
+        let is_at_broker = |id: SourceId| !self.sources[id].options.replay;
+        let can_return = entry.row == Row::None && entry.custody.source().is_some_and(is_at_broker);
         let target = match self.settings.policy_for(&entry.envelope).dead_letter {
             // The messages that senders rely on must not stop at one that has no acknowledgement.
             DeadLetterTarget::Stop if entry.envelope.is_kept_while_room() => {
@@ -76,7 +77,7 @@ impl RouteCore {
                 self.finish_with_reason(index, outcome, Some(&reason), now);
             }
             // The source is about to redeliver the message, and it can be rejected then.
-            DeadLetterTarget::Source if entry.recalled => {
+            DeadLetterTarget::Source if entry.custody.is_recalled() => {
                 self.finish(index, Outcome::Unavailable, now);
             }
             // A spooled message has been acknowledged, so its source cannot take it back.
@@ -109,8 +110,7 @@ impl RouteCore {
         entry.clock = self.clock.elapsed;
         if cause == DropCause::Expired {
             Arc::make_mut(&mut entry.envelope).deliver_by = None;
-            entry.timeout_at = None;
-            entry.has_timed_out = true;
+            entry.timeout = Timeout::Spent;
         }
         let key = entry.key;
         self.retry(index, None, now);
@@ -133,7 +133,7 @@ impl RouteCore {
         // A sender that gets no acknowledgements cannot be notified, but must not stop the route
         // either.
         let may_shed = self.settings.plan.may_shed(&entry.envelope);
-        let can_refuse = entry.row == Row::None && (entry.source.is_some() || may_shed);
+        let can_refuse = entry.row == Row::None && (entry.custody.source().is_some() || may_shed);
         let outcome = match result {
             Ok(()) => Outcome::DeadLettered(cause),
             Err(_) if entry.envelope.is_kept_while_room() => Outcome::Dropped(DropCause::StoreFull),
@@ -146,7 +146,7 @@ impl RouteCore {
             }
         };
         // The dead letter has replaced the row, which may have made room in a full spool.
-        if entry.row == Row::Written {
+        if entry.row.is_written() {
             self.calls.room_was_made();
         }
         self.dead_letters.remove(seq);

@@ -215,7 +215,7 @@ impl RouteCore {
         let entry = &self.entries[index];
         // A held message must not use up its source's window for a whole interval.
         if !entry.is_written_when_held() {
-            if entry.source.is_some() {
+            if entry.custody.source().is_some() {
                 self.acknowledge(index, AckAction::Acknowledge, Outcome::Accepted, now);
             }
         } else if self.settings.can_spool {
@@ -224,8 +224,8 @@ impl RouteCore {
             for (seq, index) in needs_rows {
                 let entry = self.entries.get_live(seq, index);
                 if entry.is_some_and(Entry::may_get_row) {
-                    self.entries[index].has_incidental_row = true;
                     self.request_row(index);
+                    self.entries[index].row.make_incidental();
                 }
             }
         }

@@ -5,8 +5,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::controls::Shutdown;
+use super::entry::RowPurpose;
 use super::evidence::{Fault, OtherKeys, SUSPECT_AFTER, UncertainFailure};
 use super::failures::Step;
+use super::history::Failures;
 use super::key_state::{KeyState, Wait, WaitCause};
 use super::shutdown::SHUTTING_DOWN;
 use super::ticks::poll_backoff;
@@ -108,8 +110,8 @@ impl RouteCore {
         // subscriber may have left unacknowledged, waits for one (`docs/guides/delivery.md`).
         let kind = entry.envelope.source_kind;
         let is_spooled =
-            entry.row != Row::None && !entry.has_incidental_row && kind != SourceKind::Live;
-        let must_deliver = (is_spooled || entry.retried)
+            entry.row.purpose() == Some(RowPurpose::Delivery) && kind != SourceKind::Live;
+        let must_deliver = (is_spooled || entry.failures != Failures::None)
             && entry.guarantee.resends()
             && !entry.envelope.is_kept_while_room();
         match self.settings.unroutable(&entry.envelope) {
@@ -193,7 +195,8 @@ impl RouteCore {
 
     /// Records an uncertain failure, and returns what is at fault if that is now known.
     fn find_fault(&mut self, index: usize, now: Instant) -> Option<Fault> {
-        let is_repeated = std::mem::replace(&mut self.entries[index].has_failed_uncertainly, true);
+        let is_repeated = self.entries[index].failures == Failures::Uncertain;
+        self.entries[index].failures = Failures::Uncertain;
         let entry = &self.entries[index];
         if self.evidence.is_key_at_fault(entry.key) {
             return Some(Fault::Key);
@@ -226,10 +229,10 @@ impl RouteCore {
     pub(super) fn retry(&mut self, index: usize, wait: Option<(WaitCause, Reason)>, now: Instant) {
         let entry = &mut self.entries[index];
         // The source redelivers the message, so a retry would only be a duplicate.
-        if entry.recalled {
+        if entry.custody.is_recalled() {
             return self.finish(index, Outcome::Unavailable, now);
         }
-        entry.retried = true;
+        entry.failures = entry.failures.max(Failures::Retried);
         let key_id = entry.key;
         let seq = entry.seq;
         let losses = entry.connection_losses;

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::entry::RowPurpose;
+use super::history::Failures;
 use super::keys::Key;
 use super::memory::Entries;
 use super::read::{Page, Selection};
@@ -126,13 +128,14 @@ impl RouteCore {
     pub(super) fn request_row(&mut self, index: usize) {
         let entry = &mut self.entries[index];
         let plan = self.settings.spool;
+        let mut purpose = entry.row.purpose().unwrap_or(RowPurpose::Delivery);
         if plan.takes_late()
             && !plan.spills
             && !self.keys.table.get(&entry.key).is_some_and(Key::is_delayed)
         {
             // The default spool only relieves the source. It must not make a message wait for a
             // subscriber that would have been filtered without it.
-            entry.has_incidental_row = true;
+            purpose = RowPurpose::Incidental;
             // After a restart, a message that a subscriber may have received waits for one.
             if entry.sent_at.is_none() && entry.envelope.source_kind == SourceKind::AsPlanned {
                 Arc::make_mut(&mut entry.envelope).source_kind = SourceKind::Live;
@@ -145,7 +148,7 @@ impl RouteCore {
         if entry.row == Row::None {
             self.adopted_rows.add(entry);
         }
-        entry.row = Row::Pending;
+        entry.row = Row::Pending(purpose);
         self.calls.unwritten.insert((entry.seq, index));
     }
 
@@ -159,13 +162,13 @@ impl RouteCore {
         let is_unacknowledged = |entry: &Entry| {
             let is_late = entry.sent_at.is_some_and(|at| at + SPOOL_AFTER <= now);
             entry.envelope.source_kind == SourceKind::Live
-                && entry.row == Row::Written
+                && entry.row.is_written()
                 && entry.state != State::DeadLettering
-                && (entry.retried || is_late)
+                && (entry.failures != Failures::None || is_late)
         };
         for index in self.entries.select(is_unacknowledged) {
             let entry = &mut self.entries[index];
-            entry.has_incidental_row = true;
+            entry.row.make_incidental();
             Arc::make_mut(&mut entry.envelope).source_kind = SourceKind::AsPlanned;
             self.calls.unwritten.insert((entry.seq, index));
         }
@@ -289,7 +292,7 @@ impl RouteCore {
             // This comes first, because `acknowledge` times only a message without a row.
             self.acknowledge(index, AckAction::Acknowledge, Outcome::Stored, now);
             self.adopted_rows.end_write(&self.entries[index]);
-            self.entries[index].row = Row::Written;
+            self.entries[index].row.finish_write();
             self.dead_letters.set_spooled(seq);
             if self.entries[index].state == State::Spilling {
                 self.place_arrival(now);
@@ -363,7 +366,7 @@ impl RouteCore {
         let entry = self.remove(index);
         // A row does not record that its message was sent, so the next delivery cannot count this.
         let is_in_flight = matches!(entry.state, State::InFlight { .. });
-        if is_in_flight || entry.may_have_arrived || entry.accepted.is_some() {
+        if is_in_flight || entry.may_have_arrived() {
             self.counters.duplicates_possible += 1;
         }
         self.backlog.add(&entry.envelope, entry.sender);

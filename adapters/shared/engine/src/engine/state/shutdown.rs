@@ -121,6 +121,6 @@ impl RouteCore {
     /// Returns whether a row or a dead letter has yet to be written.
     pub(crate) fn has_unwritten(&self) -> bool {
         let mut entries = self.entries.iter();
-        entries.any(|(_, entry)| entry.row == Row::Pending) || !self.dead_letters.is_empty()
+        entries.any(|(_, entry)| entry.row.is_pending()) || !self.dead_letters.is_empty()
     }
 }

@@ -82,8 +82,11 @@ impl Sources {
 
     /// Returns what the source of an entry wants if the entry is late.
     pub(super) fn when_slow(&self, entry: &Entry) -> WhenSlow {
-        let of_source = |(id, _)| self.options(id).when_slow;
-        entry.source.map_or(WhenSlow::AsPlanned, of_source)
+        let of_source = |id| self.options(id).when_slow;
+        entry
+            .custody
+            .source()
+            .map_or(WhenSlow::AsPlanned, of_source)
     }
 
     pub(super) fn set_options(&mut self, id: SourceId, options: SourceOptions) {

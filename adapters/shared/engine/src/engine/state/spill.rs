@@ -35,7 +35,7 @@ impl Entry {
     pub(super) fn may_get_row(&self) -> bool {
         self.row == Row::None
             && self.state != State::DeadLettering
-            && !self.recalled
+            && !self.custody.is_recalled()
             && self.guarantee.is_kept()
     }
 }
@@ -84,7 +84,9 @@ impl RouteCore {
             blocks_source: self.settings.blocks(&entry.envelope),
             is_lost_at_exit: is_draining && !entry.redelivers(),
             is_only_copy: self.settings.spools_only_copies
-                && entry.envelope.is_fire_and_forget(entry.source.is_some()),
+                && entry
+                    .envelope
+                    .is_fire_and_forget(entry.custody.source().is_some()),
             blocks_others: is_draining_source
                 || self.keys.blocks_others(entry)
                 || unanswered.contains(&entry.key),

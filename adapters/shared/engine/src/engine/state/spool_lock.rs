@@ -16,7 +16,7 @@ impl RouteCore {
         let needs_row = |entry: &Entry| {
             let may_be_sent_again = match entry.state {
                 State::Queued | State::Spilling | State::Held => true,
-                State::InFlight { .. } => entry.guarantee.resends() && !entry.recalled,
+                State::InFlight { .. } => entry.guarantee.resends() && !entry.custody.is_recalled(),
                 State::DeadLettering => false,
             };
             may_spool && may_be_sent_again && !entry.is_request() && entry.row == Row::None
@@ -24,7 +24,7 @@ impl RouteCore {
         for index in self.entries.select(needs_row) {
             self.request_row(index);
         }
-        let is_stored = |entry: &Entry| entry.row == Row::Written;
+        let is_stored = |entry: &Entry| entry.row.is_written();
         if !self.dead_letters.is_empty() || !self.entries.iter().all(|(_, entry)| is_stored(entry))
         {
             return false;

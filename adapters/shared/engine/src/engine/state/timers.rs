@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::history::Doubt;
 use super::{Entry, RouteCore, State};
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::{Lifetime, RouteSettings};
@@ -145,7 +146,7 @@ impl RouteCore {
         if envelope.is_expired(now) || is_default_expiry || self.settings.is_tick(envelope) {
             self.finish(index, Outcome::Expired, now);
         } else {
-            let reason = if self.entries[index].was_unconfirmed {
+            let reason = if self.entries[index].doubt != Doubt::None {
                 "the message was not confirmed within the route's timeout, but may have arrived"
             } else {
                 "the message was not delivered within the route's timeout"

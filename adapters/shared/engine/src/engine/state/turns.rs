@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use rustc_hash::FxHashMap;
 
-use super::Entry;
+use super::entry::{Entry, Rank};
 use super::memory::Entries;
 use super::sender::Sender;
 use crate::engine::guarantee::Guarantee;
@@ -21,9 +21,6 @@ use crate::engine::guarantee::Guarantee;
 /// The number of marks that are kept besides those that the entries can need.
 const SPARE_MARKS: usize = 1024;
 const MARKS_PER_ENTRY: usize = 4;
-
-/// The turn and the sequence number of a message. The lowest is sent first.
-pub(super) type Rank = (u64, u64);
 
 /// The queued messages, except those in the queue of their key.
 #[derive(Debug, Default)]
