@@ -589,28 +589,32 @@ impl RouteHandle {
         }
         let may_be_from_removed_filter = matches!(self.config.source.node, GraphNode::Broker(_));
         let mut by_readers = BTreeMap::<Vec<usize>, Vec<u64>>::new();
+        let mut of_removed_filters = Vec::new();
         for number in numbers {
             let usage = dead_letters.usage(number).await;
             let Some(usage) = usage.filter(|usage| !usage.lacks_payload) else {
                 continue;
             };
-            let mut readers = Vec::new();
             if may_be_from_removed_filter && usage.has_removed_filter {
-                let Ok(Some(dead_letter)) = dead_letters.get(number).await else {
-                    continue;
-                };
-                let source = &self.config.source.node;
-                readers.extend((0..all.len()).filter(|&index| {
+                of_removed_filters.push(number);
+            } else {
+                by_readers.entry(Vec::new()).or_default().push(number);
+            }
+        }
+        let source = &self.config.source.node;
+        let mut unread = of_removed_filters.as_slice();
+        while let Some(page) = dead_letters.next_listed(&mut unread).await {
+            for letter in page {
+                let readers = Vec::from_iter((0..all.len()).filter(|&index| {
                     let route = &all[index];
                     route.config.source.node.is_same_node(source)
                         && !route.config.route.is_request
-                        && route.config.subscribes_to(&dead_letter.topic)
+                        && route.config.subscribes_to(&letter.message.topic)
                 }));
-                if readers.is_empty() {
-                    continue;
+                if !readers.is_empty() {
+                    by_readers.entry(readers).or_default().push(letter.number);
                 }
             }
-            by_readers.entry(readers).or_default().push(number);
         }
         if rest.is_some() {
             by_readers.entry(Vec::new()).or_default();

@@ -2,23 +2,25 @@
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::future::poll_fn;
+use std::iter::repeat_n;
 use std::task::Poll;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_engine::engine::RouteEnds;
-use weida_engine::{Envelope, Outcome, SourceHandle};
+use weida_engine::{Outcome, SourceHandle};
 
-use crate::storage::{DeadLetterQueue, DeadLetterUsage, RouteStorage, Unindexed};
+use crate::storage::{DeadLetterUsage, RouteStorage, SelectedDeadLetter, Unindexed};
 
-/// Maximum number of replayed messages in the route at once.
-const MAX_IN_FLIGHT: usize = 64;
-/// Fewer are in the route if that many of the latest one would exceed this size.
-const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
+/// The next page of dead letters is read while the routes have fewer than this many.
+const WINDOW_MESSAGES: usize = 256;
+/// The same for their size in bytes.
+const WINDOW_BYTES: usize = 4 << 20;
 
 /// The dead letters to send again, by number.
 #[derive(Debug)]
 pub(super) struct Replay {
+    /// Sorted.
     pub(super) numbers: Vec<u64>,
     /// The dead letters that follow `numbers`.
     pub(super) rest: Option<Unindexed>,
@@ -47,40 +49,48 @@ impl Replay {
         } else {
             self.routes.iter().map(source).collect()
         };
+        let dead_letters = storage.dead_letters();
         let mut window = ReplayWindow {
-            dead_letters: storage.dead_letters(),
+            storage,
             sources,
             applies_when: self.applies_when,
             in_flight: HashMap::new(),
+            bytes: 0,
         };
-        for number in self.numbers {
-            window.send(storage, number).await;
+        let mut numbers = self.numbers.as_slice();
+        while let Some(page) = dead_letters.next_listed(&mut numbers).await {
+            window.send(page).await;
         }
         if let Some(mut rest) = self.rest {
-            while let Some(page) = window.dead_letters.next_page(&mut rest).await {
-                for (number, usage) in page {
-                    // The readers of a removed filter are looked up only for indexed dead letters.
-                    if !usage.lacks_payload && !usage.has_removed_filter {
-                        window.send(storage, number).await;
-                    }
-                }
+            while let Some(mut page) = dead_letters.next_unindexed(&mut rest).await {
+                // The readers of a removed filter are looked up only for indexed dead letters.
+                page.retain(|letter| {
+                    !letter.usage.lacks_payload && !letter.usage.has_removed_filter
+                });
+                window.send(page).await;
             }
         }
-        window.wait_until_at_most(0).await;
+        while !window.in_flight.is_empty() {
+            window.handle_acks().await;
+        }
+        dead_letters.refill().await;
     }
 }
 
 struct ReplayWindow<'a> {
-    dead_letters: &'a DeadLetterQueue,
+    storage: &'a RouteStorage,
     sources: Vec<SourceHandle>,
     applies_when: bool,
     /// The dead letters being replayed. Their rows remain until every route has reported an
     /// outcome.
     in_flight: HashMap<u64, ReplayedDeadLetter>,
+    /// The total size of those.
+    bytes: usize,
 }
 
 struct ReplayedDeadLetter {
     usage: DeadLetterUsage,
+    bytes: usize,
     /// The number of routes that have not reported an outcome yet.
     pending: usize,
     /// Whether any route has delivered the message or dead-lettered it again.
@@ -92,81 +102,94 @@ struct ReplayedDeadLetter {
 }
 
 impl ReplayWindow<'_> {
-    async fn send(&mut self, storage: &RouteStorage, number: u64) {
-        let Some(mut envelope) = self.take_dead_letter(storage, number).await else {
-            return;
-        };
-        envelope.pin_arrival();
-        envelope.received_at = Instant::now();
-        envelope.prior_age = Duration::ZERO;
-        envelope.clear_expiry();
-        for source in &mut self.sources {
-            source.push(Some(number), envelope.clone());
+    /// Sends a page of dead letters, and waits until there is room for another.
+    async fn send(&mut self, page: Vec<SelectedDeadLetter>) {
+        // All leave the queue before the wait. A discard would otherwise miss the copies in `page`.
+        for letter in page {
+            self.push(letter);
         }
-        let fitting = MAX_IN_FLIGHT_BYTES / envelope.payload.len().max(1);
-        self.wait_until_at_most(fitting.clamp(1, MAX_IN_FLIGHT) - 1)
-            .await;
+        while self.in_flight.len() >= WINDOW_MESSAGES || self.bytes >= WINDOW_BYTES {
+            self.handle_acks().await;
+        }
     }
 
-    async fn take_dead_letter(&mut self, storage: &RouteStorage, number: u64) -> Option<Envelope> {
-        let row = self.dead_letters.read(number).await.ok()??;
-        let envelope = storage.envelope(row.message.clone())?;
+    fn push(&mut self, letter: SelectedDeadLetter) {
+        let SelectedDeadLetter {
+            number,
+            usage,
+            message,
+        } = letter;
+        let bytes = message.size();
+        let Some(mut envelope) = self.storage.envelope(message) else {
+            return;
+        };
+        if !self.storage.dead_letters().take(number, usage) {
+            return;
+        }
         let dead_letter = ReplayedDeadLetter {
-            usage: self.dead_letters.take_row(number, &row)?,
+            usage,
+            bytes,
             pending: self.sources.len(),
             is_handled: false,
             has_failed: false,
             is_dead_lettered: false,
         };
         self.in_flight.insert(number, dead_letter);
-        Some(envelope)
+        self.bytes += bytes;
+        envelope.pin_arrival();
+        envelope.received_at = Instant::now();
+        envelope.prior_age = Duration::ZERO;
+        envelope.clear_expiry();
+        let copies = repeat_n(envelope, self.sources.len());
+        for (source, copy) in self.sources.iter_mut().zip(copies) {
+            source.push(Some(number), copy);
+        }
     }
 
-    async fn wait_until_at_most(&mut self, outstanding: usize) {
+    /// Waits for the routes, and deletes the rows that they have finished with in one write.
+    async fn handle_acks(&mut self) {
+        let dead_letters = self.storage.dead_letters();
         let mut acks = Vec::new();
-        let exceeds_limit = |source: &SourceHandle| source.outstanding() > outstanding;
-        while self.sources.iter().any(exceeds_limit) {
-            poll_fn(|cx| {
-                let mut poll = Poll::Pending;
-                for source in &mut self.sources {
-                    if source.poll_acks(cx, &mut acks).is_ready() {
-                        poll = Poll::Ready(());
-                    }
-                }
-                poll
-            })
-            .await;
-            let mut completed = Vec::new();
-            for ack in acks.drain(..) {
-                let Entry::Occupied(mut entry) = self.in_flight.entry(ack.tag) else {
-                    continue;
-                };
-                let dead_letter = entry.get_mut();
-                let is_dead_lettered = matches!(ack.outcome, Outcome::DeadLettered(_));
-                let is_handled = ack.outcome.reached().is_some()
-                    || is_dead_lettered
-                    || self.applies_when && ack.outcome == Outcome::Filtered;
-                let is_filtered =
-                    ack.outcome == Outcome::Filtered || ack.outcome.had_no_subscribers();
-                dead_letter.is_handled |= is_handled;
-                dead_letter.has_failed |= !is_handled && !is_filtered;
-                dead_letter.is_dead_lettered |= is_dead_lettered;
-                dead_letter.pending -= 1;
-                if dead_letter.pending > 0 {
-                    continue;
-                }
-                let dead_letter = entry.remove();
-                let stays = dead_letter.has_failed || !dead_letter.is_handled;
-                if stays || dead_letter.is_dead_lettered {
-                    self.dead_letters.count_failed_replay();
-                }
-                if stays {
-                    self.dead_letters.restore(ack.tag, dead_letter.usage);
-                } else {
-                    completed.push(ack.tag);
+        poll_fn(|cx| {
+            let mut poll = Poll::Pending;
+            for source in &mut self.sources {
+                if source.poll_acks(cx, &mut acks).is_ready() {
+                    poll = Poll::Ready(());
                 }
             }
-            self.dead_letters.remove_rows(completed).await;
+            poll
+        })
+        .await;
+        let mut completed = Vec::new();
+        for ack in acks {
+            let Entry::Occupied(mut entry) = self.in_flight.entry(ack.tag) else {
+                continue;
+            };
+            let dead_letter = entry.get_mut();
+            let is_dead_lettered = matches!(ack.outcome, Outcome::DeadLettered(_));
+            let is_handled = ack.outcome.reached().is_some()
+                || is_dead_lettered
+                || self.applies_when && ack.outcome == Outcome::Filtered;
+            let is_filtered = ack.outcome == Outcome::Filtered || ack.outcome.had_no_subscribers();
+            dead_letter.is_handled |= is_handled;
+            dead_letter.has_failed |= !is_handled && !is_filtered;
+            dead_letter.is_dead_lettered |= is_dead_lettered;
+            dead_letter.pending -= 1;
+            if dead_letter.pending > 0 {
+                continue;
+            }
+            let dead_letter = entry.remove();
+            self.bytes -= dead_letter.bytes;
+            let stays = dead_letter.has_failed || !dead_letter.is_handled;
+            if stays || dead_letter.is_dead_lettered {
+                dead_letters.count_failed_replay();
+            }
+            if stays {
+                dead_letters.restore(ack.tag, dead_letter.usage);
+            } else {
+                completed.push(ack.tag);
+            }
         }
+        dead_letters.remove_rows(completed).await;
     }
 }

@@ -3,6 +3,7 @@
 mod calls;
 mod expressions;
 mod moves;
+mod replay;
 mod report;
 mod split;
 

@@ -2,6 +2,7 @@
 
 mod expendable;
 mod index;
+mod selection;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -16,6 +17,7 @@ use weida_engine::store::{Batch, StoreClock};
 
 use self::index::ROW_OVERHEAD_BYTES;
 pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage, IndexLimits};
+pub(crate) use self::selection::{SelectedDeadLetter, Unindexed};
 use super::keys::Table;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, decode_or_quarantine, encode_row};
@@ -36,25 +38,6 @@ type DeadLetterPage = Vec<(u64, DeadLetterRow<'static>)>;
 
 /// The dead-letter queues that share the room in a store on disk.
 pub(super) type SharedRoom = Mutex<Vec<Weak<DeadLetterQueue>>>;
-
-/// The dead letters that were not indexed when they were selected.
-#[derive(Debug)]
-pub(crate) struct Unindexed {
-    numbers: Range<u64>,
-    group: Option<u64>,
-    /// How many they are, as far as that is known.
-    pub(crate) messages: usize,
-}
-
-impl Unindexed {
-    /// Leaves out the dead letters after the number `newest`.
-    pub(crate) fn up_to(mut self, newest: u64) -> Self {
-        self.numbers.end = self.numbers.end.min(newest.saturating_add(1));
-        let left = self.numbers.end.saturating_sub(self.numbers.start);
-        self.messages = self.messages.min(left.try_into().unwrap_or(usize::MAX));
-        self
-    }
-}
 
 /// The dead letters of one route, limited by `dead_letter.max_messages` and `max_bytes`. A single
 /// message may exceed the byte limit.
@@ -291,7 +274,8 @@ impl DeadLetterQueue {
             {
                 return;
             }
-            other.take_row(number, &row);
+            let usage = other.index.lock().usage(&row);
+            other.take(number, usage);
             other.forget([number]).await;
         }
         other.refill().await;
@@ -360,7 +344,7 @@ impl DeadLetterQueue {
     }
 
     /// Indexes more of the tail if the index has room. A store that cannot be read postpones that.
-    async fn refill(&self) {
+    pub(crate) async fn refill(&self) {
         if self.index.lock().refill_from().is_none() {
             return;
         }
@@ -395,11 +379,17 @@ impl DeadLetterQueue {
         let rows = self.store.scan_page(range, limit, PAGE_BYTES).await?;
         let mut found = Vec::new();
         let mut end = numbers.end;
+        let mut bytes = 0;
         for (key, value) in rows {
+            // A store in memory returns more, and decoding copies each row.
+            if bytes >= PAGE_BYTES {
+                break;
+            }
             let Some((_, number)) = Table::DeadLetter.parse(&key) else {
                 continue;
             };
             end = number + 1;
+            bytes += value.len();
             match decode_or_quarantine(&self.store, key, value).await {
                 Ok(Some(row)) => found.push((number, row)),
                 // An undecodable dead letter stays in the store, and holds up no other.
@@ -467,34 +457,6 @@ impl DeadLetterQueue {
         self.select(None).0
     }
 
-    /// Selects all dead letters, or those in one of the [`groups`](Self::groups). Returns the numbers
-    /// of the indexed ones, and a cursor for the rest.
-    pub(crate) fn select(&self, group: Option<u64>) -> (Vec<u64>, Option<Unindexed>) {
-        let index = self.index.lock();
-        let rows = index.rows.iter();
-        let members = rows.filter(|(_, usage)| group.is_none_or(|group| usage.group == group));
-        let rest = index.tail_start().map(|start| Unindexed {
-            numbers: start..index.next_number,
-            group,
-            messages: index.tail_messages(group),
-        });
-        (members.map(|(number, _)| *number).collect(), rest)
-    }
-
-    /// Returns the next dead letters of a selection, or `None` at its end or if the store fails.
-    pub(crate) async fn next_page(
-        &self,
-        rest: &mut Unindexed,
-    ) -> Option<Vec<(u64, DeadLetterUsage)>> {
-        if rest.numbers.is_empty() {
-            return None;
-        }
-        let (mut found, end) = self.scan(rest.numbers.clone()).await.ok()?;
-        rest.numbers.start = end;
-        found.retain(|(_, usage)| rest.group.is_none_or(|group| usage.group == group));
-        Some(found)
-    }
-
     /// Groups the dead letters by their reason. Of those from before a restart, only the indexed ones
     /// are counted.
     pub(crate) fn groups(&self) -> Vec<DeadLetterGroup> {
@@ -519,50 +481,19 @@ impl DeadLetterQueue {
         Ok(page.pop().map(|(_, row)| row))
     }
 
-    /// Removes dead letters, and returns how many of them existed.
-    pub async fn discard_all(&self, numbers: Vec<u64>) -> usize {
-        let mut found = Vec::new();
-        for number in numbers {
-            found.extend(self.usage(number).await.map(|usage| (number, usage)));
-        }
-        self.discard(found).await
+    /// Takes a dead letter out of the queue, and returns whether it was there. Its row remains in
+    /// the store.
+    pub(crate) fn take(&self, number: u64, usage: DeadLetterUsage) -> bool {
+        self.index.lock().take(number, usage)
     }
 
-    /// Removes the dead letters of a [selection](Self::select), and returns how many there were.
-    pub(crate) async fn discard_selected(
-        &self,
-        numbers: Vec<u64>,
-        rest: Option<Unindexed>,
-    ) -> usize {
-        let mut discarded = self.discard_all(numbers).await;
-        if let Some(mut rest) = rest {
-            while let Some(page) = self.next_page(&mut rest).await {
-                discarded += self.discard(page).await;
-            }
-        }
-        discarded
-    }
-
-    async fn discard(&self, mut found: Vec<(u64, DeadLetterUsage)>) -> usize {
-        found.retain(|(number, usage)| self.index.lock().take(*number, *usage));
-        let numbers = found.iter().map(|(number, _)| *number);
-        self.remove_rows(numbers.collect()).await;
-        found.len()
-    }
-
-    /// Takes a dead letter out of the queue while it is replayed. Its row remains in the store.
-    pub(crate) fn take_row(&self, number: u64, row: &DeadLetterRow<'_>) -> Option<DeadLetterUsage> {
-        let mut index = self.index.lock();
-        let usage = index.usage(row);
-        index.take(number, usage).then_some(usage)
-    }
-
-    /// Undoes [`take_row`](Self::take_row).
+    /// Undoes [`take`](Self::take).
     pub(crate) fn restore(&self, number: u64, usage: DeadLetterUsage) {
         self.index.lock().restore(number, usage);
     }
 
-    /// Deletes the rows of dead letters that were taken out of the queue.
+    /// Deletes the rows of dead letters that were taken out of the queue. Call
+    /// [`refill`](Self::refill) after the last ones, so that it reads no row that is about to go.
     pub(crate) async fn remove_rows(&self, numbers: Vec<u64>) {
         for chunk in numbers.chunks(DELETE_BATCH_ROWS) {
             let key = |number: &u64| Table::DeadLetter.key(self.store.hash, *number);
@@ -571,7 +502,6 @@ impl DeadLetterQueue {
                 .await;
         }
         self.forget(numbers).await;
-        self.refill().await;
     }
 
     /// Forgets busy numbers whose rows are gone, once no scan can return them any more.

@@ -1,7 +1,7 @@
 //! A test store that can simulate a full disk, and tests of recovery at startup.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -24,6 +24,8 @@ use crate::plan::DeadLetterBounds;
 pub(crate) struct FaultyStore<S: ?Sized = MemoryStore> {
     inner: Arc<S>,
     is_full: Arc<AtomicBool>,
+    /// The number of scans and batches.
+    calls: Arc<AtomicUsize>,
     /// The size that the store reports as its limit.
     max_bytes: Option<u64>,
 }
@@ -34,6 +36,7 @@ impl<S: ?Sized> FaultyStore<S> {
         Self {
             inner,
             is_full,
+            calls: Arc::default(),
             max_bytes: None,
         }
     }
@@ -53,8 +56,14 @@ impl FaultyStore {
         Arc::new(Self {
             inner: Arc::clone(&self.inner),
             is_full: Arc::clone(&self.is_full),
+            calls: Arc::clone(&self.calls),
             max_bytes: self.max_bytes,
         })
+    }
+
+    /// Returns the number of scans and batches since the last call.
+    pub(crate) fn take_calls(&self) -> usize {
+        self.calls.swap(0, Ordering::SeqCst)
     }
 
     /// Returns the number of rows in a table.
@@ -89,6 +98,7 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
         range: KeyRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
+        self.calls.fetch_add(1, Ordering::SeqCst);
         self.inner.scan(range, limit)
     }
 
@@ -97,6 +107,7 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
+        self.calls.fetch_add(1, Ordering::SeqCst);
         let puts = batch
             .writes()
             .iter()

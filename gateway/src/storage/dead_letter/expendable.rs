@@ -96,6 +96,7 @@ impl DeadLetterQueue {
             numbers
         };
         self.remove_rows(numbers).await;
+        self.refill().await;
         true
     }
 }
