@@ -1,5 +1,5 @@
 //! Benchmark results, their targets, and the generators of `docs/reference/benchmarks.md` and of
-//! the README's table and chart.
+//! the README's table and the chart of links.
 
 use std::borrow::Cow;
 

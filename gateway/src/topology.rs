@@ -15,7 +15,7 @@
 //! | needs a restart | It stops, and then its replacement starts. TCP sockets stay bound. |
 //! | is removed | It stops once the removed routes have delivered their messages to it. |
 //!
-//! `docs/internals/decisions/0036-reload.md` explains the design.
+//! `docs/internals/design.md#startup-and-reload` explains the design.
 
 mod component;
 pub mod drain;

@@ -5,7 +5,7 @@
 //!
 //! A route's destination is an idempotent producer, and its source is a member of a consumer group.
 //! The `krafka` crate implements the protocol. `docs/guides/protocols/kafka.md` in the repository
-//! describes the behaviour, and `docs/internals/decisions/0065-kafka-client.md` explains how the
+//! describes the behaviour, and `docs/internals/design.md#kafka` explains how the
 //! library is used.
 
 mod adapter;

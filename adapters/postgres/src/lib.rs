@@ -7,7 +7,7 @@
 //! route -> outbox -> row -> statements -> one transaction -> table
 //! ```
 //!
-//! `docs/reference/protocols/postgres.md` in the repository describes the behaviour.
+//! `docs/guides/protocols/postgres.md` in the repository describes the behaviour.
 
 mod adapter;
 mod client;

@@ -1,4 +1,4 @@
-//! Generates the README's chart of the link between sites. Unlike the charts of the benchmarks'
+//! Generates the guide's chart of the link between sites. Unlike the charts of the benchmarks'
 //! page, it shows absolute rates and no targets.
 
 use super::{Figure, ReportError, find, format_amount, median};

@@ -1,5 +1,5 @@
 //! Shows that no unauthenticated value converts into a `PeerIdentity`. See
-//! `docs/internals/decisions/0006-peer-identity.md`.
+//! `docs/internals/design.md#peer-identity`.
 
 use std::any::{Any, TypeId};
 use std::str::FromStr;

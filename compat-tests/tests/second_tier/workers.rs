@@ -1,4 +1,5 @@
-//! Independent gateways that share the work of a real broker. See `docs/operations/workers.md`.
+//! Independent gateways that share the work of a real broker. See
+//! `docs/operations/scaling.md#share-work-between-gateways`.
 
 mod devices;
 mod fixture;

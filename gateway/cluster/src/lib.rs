@@ -20,7 +20,7 @@
 //! counts only at that position. A gateway that has missed a claim therefore cannot commit again.
 //! The lease only decides when a standby tries, and makes the old owner stop serving before then.
 //!
-//! `docs/internals/decisions/0061-active-standby.md` explains the design.
+//! `docs/internals/design.md#clusters` explains the design.
 //!
 //! # The members log
 //!

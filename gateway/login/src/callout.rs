@@ -1,4 +1,5 @@
-//! Asks an HTTP server whether a client may log in. `docs/guides/logins.md` specifies the exchange.
+//! Asks an HTTP server whether a client may log in. `docs/guides/access.md` specifies the
+//! exchange.
 
 use std::net::IpAddr;
 use std::sync::Arc;

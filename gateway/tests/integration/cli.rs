@@ -832,7 +832,7 @@ fn api_page_is_up_to_date() {
     let description = serde_json::to_value(weida_gateway::admin::description()).unwrap();
     let mut page = "# Admin API\n\n\
         A running gateway serves the full OpenAPI description, with every field, at\n\
-        `/api/v1/openapi.json`. See [how to get access](operations.md#access-to-the-admin-api).\n\n\
+        `/api/v1/openapi.json`. See [how to get access](../operations/operating.md#admin-api).\n\n\
         | Request | Description |\n| --- | --- |\n"
         .to_owned();
     for (path, methods) in description["paths"].as_object().unwrap() {

@@ -497,9 +497,9 @@ fn cluster_example_is_valid() {
 #[test]
 fn access_control_examples_are_valid() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    let pages = ["guides/acl.md", "reference/security.md"];
-    let page = pages.map(|name| std::fs::read_to_string(docs.join(name)).unwrap());
-    let page = page.concat();
+    let page = std::fs::read_to_string(docs.join("guides/access.md")).unwrap();
+    // The examples of logins are fragments.
+    let (page, _) = page.split_once("\n## Logins\n").unwrap();
     let folder = tempfile::tempdir().unwrap();
     write_secret(&folder.path().join("passwd"), "");
     for block in page.split("```toml\n").skip(1) {

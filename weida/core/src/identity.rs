@@ -3,7 +3,7 @@
 //! A [`Fingerprint`] is a plain value that can be parsed and compared. A [`PeerIdentity`] is the
 //! result of authentication: only the transport creates one, never from data sent by a peer.
 
-// See `docs/internals/decisions/0006-peer-identity.md`.
+// See `docs/internals/design.md#peer-identity`.
 
 use std::{fmt, ops::Deref};
 

@@ -1,4 +1,4 @@
-//! Receives the MQTT messages that a gateway pushes. `docs/guides/rust-receiver.md` is the guide.
+//! Receives the MQTT messages that a gateway pushes. `docs/guides/rust-programs.md` is the guide.
 
 use weida::{Identity, Runtime, RuntimeConfig, ServerTls, Trust};
 

@@ -1,7 +1,7 @@
 //! A complete service beside a gateway. It stores each temperature once, asks a device that is
 //! too warm to cool down, streams the readings to browsers, and ends cleanly on SIGTERM.
 //!
-//! `docs/guides/rust-service.md` has the gateway's configuration.
+//! `docs/guides/rust-programs.md#write-a-service` has the gateway's configuration.
 //!
 //! ```text
 //! cargo run -p weida@0.3.0 --example service -- 'weida://sha256:...@127.0.0.1:7443' 127.0.0.1:8080

@@ -331,24 +331,16 @@ struct Readme;
 /// Runs the examples of the user guide as doctests.
 #[cfg(doctest)]
 mod chapters {
-    #[doc = include_str!("../../../docs/guides/runtime/addresses.md")]
-    struct Addresses;
     #[doc = include_str!("../../../docs/guides/runtime/identity.md")]
     struct Identity;
     #[doc = include_str!("../../../docs/guides/runtime/patterns.md")]
     struct Patterns;
     #[doc = include_str!("../../../docs/guides/queues.md")]
     struct Queues;
-    #[doc = include_str!("../../../docs/guides/rust-receiver.md")]
-    struct Receiver;
-    #[doc = include_str!("../../../docs/guides/rust-service.md")]
-    struct Service;
+    #[doc = include_str!("../../../docs/guides/rust-programs.md")]
+    struct Programs;
     #[doc = include_str!("../../../docs/guides/runtime/guarantees.md")]
     struct Guarantees;
-    #[doc = include_str!("../../../docs/guides/runtime/failures.md")]
-    struct FailureWindow;
     #[doc = include_str!("../../../docs/guides/runtime/limits.md")]
     struct Limits;
-    #[doc = include_str!("../../../docs/guides/runtime/tuning.md")]
-    struct Tuning;
 }

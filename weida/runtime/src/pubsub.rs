@@ -8,7 +8,7 @@
 //! A *copy* is one subscriber's instance of a published message. A subscription is identified by
 //! connection, path and filter. It is recorded even if no publisher serves the path, is never
 //! acknowledged, and ends with its connection. See
-//! `docs/internals/decisions/0007-subscription-verdicts.md`.
+//! `docs/internals/design.md#subscriptions-have-no-reply`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

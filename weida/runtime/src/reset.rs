@@ -3,7 +3,7 @@
 //! A killed process sends no close packets. Its successor can end the orphaned connections with
 //! stateless resets, but only if it derives the same reset tokens. The token key is therefore
 //! derived from the identity and the address instead of being random. Otherwise clients would wait
-//! for their idle timeout. See `docs/internals/decisions/0004-stateless-resets.md`.
+//! for their idle timeout. See `docs/internals/design.md#stateless-resets`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

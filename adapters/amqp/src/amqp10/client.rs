@@ -1,5 +1,5 @@
 //! The client for AMQP 1.0 brokers. Each route has its own connection with one link;
-//! `docs/internals/decisions/0043-amqp10-client.md` explains why.
+//! `docs/internals/design.md#amqp` explains why.
 //!
 //! | Module | Purpose |
 //! | --- | --- |

@@ -17,7 +17,7 @@
 //! | `message` | message sections |
 //! | `error` | error conditions and decode errors |
 //!
-//! `docs/internals/decisions/0042-amqp10-engine.md` explains why this is not a third-party library.
+//! `docs/internals/design.md#amqp` explains why this is not a third-party library.
 
 #![warn(
     clippy::indexing_slicing,

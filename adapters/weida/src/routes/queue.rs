@@ -1,5 +1,5 @@
 //! Runs the queues of [`weida_broker`] that routes fill. See `docs/guides/queues.md`, and
-//! `docs/internals/decisions/0060-durable-queues.md` for the design.
+//! `docs/internals/design.md#durable-queues` for the design.
 //!
 //! Each reload starts and stops queues and their endpoints. A queue and its consumers are not
 //! disturbed as long as any route fills it.

@@ -123,9 +123,9 @@ impl SocketOptions {
         };
         match info.support {
             OptionSupport::Unsupported(reason) => invalid(reason),
-            OptionSupport::Elsewhere(_) => invalid(
-                "cannot be set by name; see docs/reference/zmq-options.md for the equivalent",
-            ),
+            OptionSupport::Elsewhere(_) => {
+                invalid("cannot be set by name; see docs/guides/zmq-library.md for the equivalent")
+            }
             OptionSupport::Set => match self.assign(info.name, &value.into()) {
                 Some(()) => Ok(()),
                 None => invalid("the value has the wrong type or is out of range"),

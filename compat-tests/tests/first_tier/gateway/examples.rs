@@ -103,7 +103,7 @@ async fn receiver_of_the_guide_gets_a_message_and_the_device_is_acknowledged() {
 
     let example = include_str!("../../../../weida/runtime/examples/receiver.rs");
     let code = &example[example.find("use ").unwrap()..example.find("#[expect").unwrap()];
-    assert!(include_str!("../../../../docs/guides/rust-receiver.md").contains(code));
+    assert!(include_str!("../../../../docs/guides/rust-programs.md").contains(code));
 }
 
 async fn start_readings(gateway: &Gateway) -> Process {
@@ -308,7 +308,7 @@ async fn worker_example_gets_the_job_that_a_killed_queue_has_stored() {
     runtime.close_now().await;
 }
 
-const SERVICE_GUIDE: &str = include_str!("../../../../docs/guides/rust-service.md");
+const SERVICE_GUIDE: &str = include_str!("../../../../docs/guides/rust-programs.md");
 
 /// Runs a guide's file from its weida listener on, at an address that a restart keeps.
 async fn run_file_of(guide: &str) -> Gateway {

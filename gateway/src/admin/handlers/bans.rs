@@ -124,7 +124,7 @@ pub(in crate::admin) async fn remove(
     removed.ok_or_else(|| Problem::unknown("ban", &clients))
 }
 
-/// Closes all connections of some clients, on every gateway of a cluster. They may connect again.
+/// Closes all connections of some clients. They may connect again.
 #[utoipa::path(post, path = "/api/v1/sessions:disconnect", tag = "sessions",
     operation_id = "disconnect_clients", params(ClientQuery),
     responses((status = 200, body = Disconnected), (status = 400), (status = 503)))]

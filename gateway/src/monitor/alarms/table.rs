@@ -472,14 +472,14 @@ alarms! {
     ),
     TokenKeys = warning(
         "token_keys",
-        "A [token issuer's](../guides/logins.md#log-in-with-a-json-web-token) keys cannot be \
+        "A [token issuer's](../guides/access.md#log-in-with-a-json-web-token) keys cannot be \
          fetched or used.",
         "Check the issuer's address, and that it publishes a signing key.",
     ),
     LimitReached = warning(
         "limit_reached",
         "A listener has refused a connection, subscription or message at a \
-         [limit](../reference/configuration/limits.md), or at one login's share of it.",
+         [limit](../reference/configuration/gateway.md#limits), or at one login's share of it.",
         "Raise the limit that the message names, or stop the clients that use it up.",
     )
     .lasting(60),

@@ -1,5 +1,5 @@
-//! Generates the pages in `docs/reference/configuration/`, one per table. The text above each
-//! page's marker is written by hand.
+//! Generates the pages in `docs/reference/configuration/`. A large table has a page, and a small
+//! one a section of a shared page. The text above each marker is written by hand.
 
 use std::collections::BTreeSet;
 
@@ -10,6 +10,21 @@ use weida_gateway::registry::adapters;
 use crate::common::config::repository_path;
 
 const MARKER: &str = "<!-- Generated from the configuration structs. BLESS=1 rewrites it. -->\n";
+
+/// The page and the heading of each table that shares its page with others.
+const SHARED_PAGES: &[(&str, &str)] = &[
+    ("access", "[[acl]]"),
+    ("access", "[[credential]]"),
+    ("access", "[[peer]]"),
+    ("gateway", "[gateway]"),
+    ("gateway", "[limits]"),
+    ("gateway", "[store]"),
+    ("gateway", "[admin]"),
+    ("gateway", "[telemetry]"),
+    ("gateway", "[identity]"),
+    ("gateway", "[link]"),
+    ("gateway", "[cluster]"),
+];
 
 /// The keys that most configurations use, in the order in which their page shows them. A table
 /// without an entry is short, and its struct declares the common keys first.
@@ -51,16 +66,20 @@ fn value_list(key: &KeyReference) -> String {
     if most_words > 4 { list } else { String::new() }
 }
 
-/// Returns the heading of a key, its type and default, its description, and its values.
 fn entry(key: &KeyReference) -> String {
+    prefixed_entry("", key)
+}
+
+/// Returns the heading of a key, its type and default, its description, and its values.
+fn prefixed_entry(prefix: &str, key: &KeyReference) -> String {
     let path = &key.path;
     if key.schema.get("x-form-of").is_some() {
         return String::new();
     }
     let name = if key.schema["x-type"] == "secret" {
-        format!("`{path}_env`, `{path}_file`, `{path}`")
+        format!("`{prefix}{path}_env`, `{prefix}{path}_file`, `{prefix}{path}`")
     } else {
-        format!("`{path}`")
+        format!("`{prefix}{path}`")
     };
     let default = match (path.rsplit_once('.'), &key.default) {
         (Some((table, _)), _) if key.is_required => format!("; required in `{table}`"),
@@ -115,12 +134,11 @@ fn protocol_section(
     text
 }
 
-/// Returns the sections of the keys that do not depend on the protocol, the common ones first.
-fn shared_sections(table: &TableReference) -> String {
-    let Some((_, common)) = COMMON_KEYS.iter().find(|(path, _)| *path == table.path) else {
-        return section("Keys", &table.keys);
-    };
-    for name in *common {
+/// Returns the common keys of a table, if it has any, and its other keys.
+fn split_keys(table: &TableReference) -> (Vec<&KeyReference>, Vec<&KeyReference>) {
+    let listed = COMMON_KEYS.iter().find(|(path, _)| *path == table.path);
+    let common = listed.map_or(&[][..], |(_, names)| names);
+    for name in common {
         let exists = table.keys.iter().any(|key| key.path == *name);
         assert!(exists, "`{}` has no key `{name}`", table.path);
     }
@@ -131,7 +149,26 @@ fn shared_sections(table: &TableReference) -> String {
     let (mut first, rest): (Vec<_>, Vec<_>) =
         table.keys.iter().partition(|key| rank(key).is_some());
     first.sort_by_key(rank);
-    section("Common keys", first) + &section("Other keys", rest)
+    (first, rest)
+}
+
+/// Returns the sections of the keys that do not depend on the protocol, the common ones first.
+fn shared_sections(table: &TableReference) -> String {
+    let (common, rest) = split_keys(table);
+    if common.is_empty() {
+        section("Keys", rest)
+    } else {
+        section("Common keys", common) + &section("Other keys", rest)
+    }
+}
+
+/// Returns the entries of a table on a shared page. Their headings start with the table's name,
+/// because several tables have a key such as `bind`.
+fn qualified_entries(table: &TableReference) -> String {
+    let (common, rest) = split_keys(table);
+    let prefix = format!("{}.", table.path);
+    let entries = common.into_iter().chain(rest);
+    entries.map(|key| prefixed_entry(&prefix, key)).collect()
 }
 
 /// Returns the generated part of the page of the table at `path`.
@@ -174,6 +211,26 @@ fn tables() -> Vec<TableReference> {
     ends.into_iter().chain(tables).collect()
 }
 
+/// Asserts that `generated` stands between the first marker after `heading` and the next table's
+/// section, or the end of the page. `BLESS=1` writes it there.
+fn assert_generated(page: &str, heading: &str, generated: &str) {
+    let name = format!("docs/reference/configuration/{page}.md");
+    let text = std::fs::read_to_string(repository_path(&name)).unwrap_or_default();
+    let marker = text
+        .find(heading)
+        .and_then(|start| Some(start + text[start..].find(MARKER)?));
+    let Some(marker) = marker else {
+        panic!("give {name} the heading {heading:?}, an example and the line {MARKER}");
+    };
+    let (head, rest) = text.split_at(marker + MARKER.len());
+    let (written, tail) = rest.split_at(rest.find("\n## `[").unwrap_or(rest.len()));
+    if std::env::var_os("BLESS").is_some() {
+        std::fs::write(repository_path(&name), [head, generated, tail].concat()).unwrap();
+    } else {
+        assert!(written == generated, "{name} is outdated: run with BLESS=1");
+    }
+}
+
 #[test]
 fn reference_pages_are_up_to_date() {
     let tables = tables();
@@ -183,17 +240,16 @@ fn reference_pages_are_up_to_date() {
     paths.sort_by_key(|path| *path != "listener");
     let mut sections = Vec::new();
     for path in paths {
-        let generated = table_page(&tables, path, &mut sections);
-        let name = path.replace('.', "-");
-        let name = format!("docs/reference/configuration/{name}.md");
-        let text = std::fs::read_to_string(repository_path(&name)).unwrap_or_default();
-        let Some((head, written)) = text.split_once(MARKER) else {
-            panic!("create {name} with a title, an example and the line {MARKER}");
-        };
-        if std::env::var_os("BLESS").is_some() {
-            std::fs::write(repository_path(&name), [head, MARKER, &generated].concat()).unwrap();
+        let shared = SHARED_PAGES
+            .iter()
+            .find(|(_, title)| title.trim_matches(['[', ']']) == path);
+        if let Some((page, title)) = shared {
+            let own = tables.iter().filter(|table| table.path == path);
+            let generated: String = own.map(qualified_entries).collect();
+            assert_generated(page, &format!("\n## `{title}`\n"), &generated);
         } else {
-            assert!(written == generated, "{name} is outdated: run with BLESS=1");
+            let generated = table_page(&tables, path, &mut sections);
+            assert_generated(&path.replace('.', "-"), "# ", &generated);
         }
     }
 }

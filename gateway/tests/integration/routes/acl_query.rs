@@ -1,6 +1,6 @@
 //! Tests of the ACL query path, at which a peer can ask whether it may subscribe. The wire protocol
 //! does not report denied subscriptions; see
-//! `docs/internals/decisions/0007-subscription-verdicts.md`.
+//! `docs/internals/design.md#subscriptions-have-no-reply`.
 
 use weida::Error;
 

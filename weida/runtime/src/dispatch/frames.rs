@@ -119,7 +119,7 @@ fn subscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -> 
         SubscribeOutcome::Repeated | SubscribeOutcome::Ignored => return None,
         SubscribeOutcome::OverLimit { max } => {
             // This close signals overload only. Declining a filter never closes the connection
-            // (`docs/internals/decisions/0007-subscription-verdicts.md`).
+            // (`docs/internals/design.md#subscriptions-have-no-reply`).
             // A subscriber gives up after LIMIT_EXCEEDED, but a restriction may be lifted.
             let code = if max < connection.limits().max_subscriptions {
                 codes::REJECTED

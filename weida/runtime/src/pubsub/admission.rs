@@ -2,7 +2,7 @@
 //!
 //! Decisions are local: SUBSCRIBE has no response, and the connection stays open. A filter that a
 //! publisher declines is still recorded and counts against `max_subscriptions`. A join that a radio
-//! rejects is not recorded. See `docs/internals/decisions/0007-subscription-verdicts.md`.
+//! rejects is not recorded. See `docs/internals/design.md#subscriptions-have-no-reply`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -65,7 +65,7 @@ async fn idle_timeout_releases_or_stores_unsettled_messages() {
 }
 
 /// Clients reattach the links of a closed connection, but not links that were closed explicitly
-/// (`docs/internals/decisions/0042-amqp10-engine.md`).
+/// (`docs/internals/design.md#amqp`).
 #[tokio::test]
 async fn shutdown_closes_the_connection_but_not_its_links() {
     let (harness, _out) = start_listener(&store()).await;

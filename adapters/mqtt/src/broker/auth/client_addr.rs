@@ -13,7 +13,7 @@ pub(crate) enum ClientAddr {
 }
 
 impl ClientAddr {
-    /// Like `to_string`, with a fast path for IPv4. `std::fmt` took 5 % of the time of a login.
+    /// Like `to_string`, with a fast path for IPv4, because every login calls it.
     pub(crate) fn to_text(self) -> String {
         let Self::Net(SocketAddr::V4(addr)) = self else {
             return self.to_string();

@@ -1,5 +1,5 @@
 //! Handles SUBSCRIBE and UNSUBSCRIBE. Each filter's reason code is decided locally, without
-//! consulting weida peers (`docs/internals/decisions/0007-subscription-verdicts.md`).
+//! consulting weida peers (`docs/internals/design.md#subscriptions-have-no-reply`).
 
 use std::sync::Arc;
 

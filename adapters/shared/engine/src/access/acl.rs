@@ -2,7 +2,7 @@
 //!
 //! A listener describes its pattern syntax by implementing [`Pattern`], and resolves the rules once
 //! per connection into [`Permissions`]. A check then only compares a name with that client's
-//! patterns. `docs/guides/acl.md` describes the rules for operators.
+//! patterns. `docs/guides/access.md` describes the rules for operators.
 //!
 //! - Everything is denied unless a rule allows it.
 //! - The permissions of all rules that match a client add up, and a deny pattern of any of them

@@ -3,7 +3,7 @@
 //! ZeroMQ has no acknowledgements, so closing a socket would lose the messages in its queues and
 //! in its connections.
 //!
-//! A reload in place has three steps (see `docs/internals/decisions/0036-reload.md`):
+//! A reload in place has three steps (see `docs/internals/design.md#startup-and-reload`):
 //!
 //! 1. `prepare_reload` takes the handles of the next routes. It may fail, and does not touch the
 //!    running socket.

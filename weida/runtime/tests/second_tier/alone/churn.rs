@@ -1,7 +1,7 @@
 //! Tests that connection churn leaks no memory.
 //!
 //! The tests count live allocations rather than resident memory, because the allocator retains
-//! freed memory (see `docs/guides/runtime/tuning.md`).
+//! freed memory (see `docs/guides/runtime/limits.md#tuning`).
 
 use std::alloc::System;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The order of a route's messages on disk. `docs/internals/decisions/0047-route-engine.md` has the
+//! The order of a route's messages on disk. `docs/internals/design.md#the-spool` has the
 //! design.
 //!
 //! ```text

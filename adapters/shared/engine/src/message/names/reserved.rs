@@ -100,7 +100,7 @@ impl ReservedNames {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{name:?} is in the reserved space {namespace:?}, which the route does not name; see \
-     \"Reserved names\" in docs/reference/security.md"
+     \"Reserved names\" in docs/guides/security.md"
 )]
 pub struct ReservedNameError {
     name: Box<str>,

@@ -1,5 +1,5 @@
 //! Tests that a SUBSCRIBE gets no response, other than a connection close for a violation. See
-//! `docs/internals/decisions/0007-subscription-verdicts.md`.
+//! `docs/internals/design.md#subscriptions-have-no-reply`.
 
 use weida::{Admission, Error, Limits};
 use weida_testkit::wait_until;
