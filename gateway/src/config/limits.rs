@@ -33,8 +33,7 @@ const MIN_SESSION_MEMORY: u64 = 8 * MIB;
 pub(super) struct MemoryTable {
     /// The memory use above which new sessions are rejected and route buffers are halved. A size,
     /// or a percentage of the machine's or control group's memory. The routes share a budget of
-    /// just under half of it. It also sets the default of `max_held_bytes`, and below 512 MiB it
-    /// lowers those of `max_retained_bytes` and `max_retained`.
+    /// just under half of it.
     #[default("75%")]
     memory_high: String,
     /// The memory use above which listeners stop reading and routes hold one message at a time,

@@ -40,6 +40,15 @@ fn every_default_is_valid_toml_when_uncommented() {
 }
 
 #[test]
+fn defaults_that_follow_the_memory_are_not_shown_as_fixed() {
+    let file = default_file(&adapters());
+    assert!(file.contains("# max_filters_total = "));
+    for key in ["max_held_bytes", "max_retained", "max_retained_bytes"] {
+        assert!(!file.contains(&format!("# {key} = ")), "{key}");
+    }
+}
+
+#[test]
 fn json_schema_has_the_keys_of_every_protocol() {
     let schema = json_schema(&adapters());
     let table = |name: &str| &schema["properties"][name]["items"];

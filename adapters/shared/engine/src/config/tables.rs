@@ -201,16 +201,21 @@ pub struct Limits {
     /// The most subscriptions of all sessions.
     #[default(Count::new(1_000_000))]
     pub max_filters_total: Count<1, 10_000_000>,
-    /// MQTT: the most topics with a retained message.
+    /// MQTT: the most topics with a retained message. The default is 100,000, or one for each
+    /// 4 KiB of `memory_high` if that is less, and at least 8,192.
     #[default(Count::new(100_000))]
+    #[schemars(transform = without_default)]
     pub max_retained: Count<0, 100_000_000>,
-    /// MQTT: the total size of retained messages.
+    /// MQTT: the total size of retained messages. The default is an eighth of `memory_high`,
+    /// between 4 and 64 MiB.
     #[default(Size::new(64 * MIB))]
+    #[schemars(transform = without_default)]
     pub max_retained_bytes: Size<0, { 1024 * GIB }>,
     /// The total size of the queues and buffers of MQTT clients. Large MQTT packets and HTTP bodies
-    /// that are being received may take as much again. In the gateway, the default is a third of
-    /// `memory_high`, and at least 24 MiB.
+    /// that are being received may take as much again. The default is a third of `memory_high`,
+    /// and at least 24 MiB.
     #[default(Size::new(256 * MIB))]
+    #[schemars(transform = without_default)]
     pub max_held_bytes: Size<MIB, { 1024 * GIB }>,
     /// MQTT: the total size of the user properties of one PUBLISH.
     #[default(Size::new(256 * KIB))]
@@ -242,6 +247,12 @@ pub struct Limits {
     #[default(1 << 30)]
     #[serde(skip)]
     pub session_memory: usize,
+}
+
+/// Hides the default of a key that the gateway derives from its memory. The struct's own default
+/// applies only if that is unknown.
+fn without_default(schema: &mut schemars::Schema) {
+    schema.remove("default");
 }
 
 /// The gateway's key, and the weida peers that it trusts.
