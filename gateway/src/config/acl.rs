@@ -1,6 +1,6 @@
 //! Reads and validates the `[[acl]]` and `[[credential]]` tables.
 
-mod overlap;
+use std::collections::{HashMap, HashSet};
 
 use weida_engine::access::acl::{AclRule, fill_variables};
 use weida_engine::access::auth::PrincipalKind;
@@ -48,14 +48,23 @@ pub(super) fn read(
     let known = names(root, "listener");
     let mut listeners: Vec<&AnyInstance> = instances.iter().collect();
     listeners.retain(|instance| instance.listener().is_some());
+    let by_name: HashMap<&str, _> = listeners
+        .iter()
+        .map(|listener| (&*listener.name, *listener))
+        .collect();
     let routes = root.sections("route");
     let ends =
         (routes.iter()).flat_map(|route| ["from.weida", "to.weida"].map(|end| route.text(end)));
-    let paths: Vec<&str> = ends.flatten().collect();
+    let paths: HashSet<&str> = ends.flatten().collect();
     let errors = out.error_count();
     let mut rules: Vec<AclRule> = Vec::new();
     for section in root.sections("acl") {
-        check_reference(&section, "listener", &known, out);
+        if section
+            .text("listener")
+            .is_some_and(|name| !by_name.contains_key(name))
+        {
+            check_reference(&section, "listener", &known, out);
+        }
         let before = out.error_count();
         let Some(rule) = section.parse::<AclRule>(out) else {
             continue;
@@ -80,17 +89,22 @@ pub(super) fn read(
             report!(out, warning "W015" at rule.section.location(),
                 "this rule has no effect, because ACLs apply only to listeners"; help: "remove it");
         }
-        let mut rule_listeners = listeners.clone();
-        rule_listeners.retain(|listener| rule.applies_to(&listener.name));
+        let rule_listeners = match rule.listener.as_deref() {
+            Some(name) => by_name
+                .get(name)
+                .map(std::slice::from_ref)
+                .unwrap_or_default(),
+            None => &listeners[..],
+        };
         // A listener with an error is missing from `listeners`, and the rule may be meant for it.
         // Skip these checks in that case.
         if !rule_listeners.is_empty()
             && (rule.listener.is_some() || listeners.len() == tables.len())
         {
-            check_patterns(&rule, &rule_listeners, adapters, out);
-            check_optional_keys(&rule, &rule_listeners, out);
+            check_patterns(&rule, rule_listeners, adapters, out);
+            check_optional_keys(&rule, rule_listeners, out);
             if parsed_without_errors {
-                check_principals(&rule, &rule_listeners, &paths, out);
+                check_principals(&rule, rule_listeners, &paths, out);
             }
         }
         rules.push(rule);
@@ -98,12 +112,9 @@ pub(super) fn read(
     if out.error_count() > errors {
         return rules;
     }
-    let written = routes
-        .iter()
-        .flat_map(|route| ["to.weida", "reply.to.weida"].map(|end| route.text(end)));
-    overlap::check(&rules, &written.flatten().collect(), out);
+    let covered: HashSet<_> = rules.iter().map(|rule| rule.listener.as_deref()).collect();
     for AnyInstance { name, section, .. } in listeners {
-        if !rules.iter().any(|rule| rule.applies_to(name)) {
+        if !covered.contains(&None) && !covered.contains(&Some(&**name)) {
             report!(out, warning "W012" at section.location(),
                 "no ACL rule applies to listener `{name}`, so it denies everything";
                 help: "add an `[[acl]]` with `listener = \"{name}\"`, its `principals`, and where \
@@ -236,12 +247,12 @@ fn check_optional_keys(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Dia
 fn check_principals(
     rule: &AclRule,
     listeners: &[&AnyInstance],
-    paths: &[&str],
+    paths: &HashSet<&str>,
     out: &mut Diagnostics,
 ) {
     let mut patterns = rule.publish.iter().chain(&rule.subscribe).peekable();
     let has_only_paths =
-        patterns.peek().is_some() && patterns.all(|pattern| paths.contains(&pattern.as_str()));
+        patterns.peek().is_some() && patterns.all(|pattern| paths.contains(pattern.as_str()));
     let serves_paths = |listener: &&AnyInstance| listener.adapter.end_key.is_some();
     let mut listeners = listeners.to_vec();
     // That another listener admits the principal is of no use for these paths.

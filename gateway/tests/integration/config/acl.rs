@@ -76,21 +76,6 @@ fn rate_without_a_limit_is_reported() {
 }
 
 #[test]
-fn rule_that_a_later_one_makes_ineffective_is_reported() {
-    let later = "[[acl]]\nprincipals = ['anonymous']\npublish = ['a/#']\ndeny_publish = ['c/#']";
-    for (keys, warns) in [
-        ("", true),
-        ("publish = ['a/1']", true),
-        ("publish = ['c/1']", true),
-        ("publish = ['b']", false),
-        ("deny_publish = ['a/1']", false),
-    ] {
-        let found = codes(load(&[MQTT], &format!("{keys}\n{later}")));
-        assert_eq!(found.contains(&"W016"), warns, "{keys}: {found:?}");
-    }
-}
-
-#[test]
 fn misspelled_variable_is_reported() {
     for (name, warns) in [("username", true), ("user", false), ("claim.site", false)] {
         let found = codes(load(&[MQTT], &format!("deny_publish = ['a/{{{name}}}']")));

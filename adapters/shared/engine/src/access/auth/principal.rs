@@ -83,12 +83,6 @@ impl PrincipalPattern {
     pub(crate) fn claim(&self) -> Option<(&str, &str)> {
         self.text.strip_prefix("claim:")?.split_once('=')
     }
-
-    /// Returns whether the pattern matches every principal that `other` matches.
-    #[must_use]
-    pub fn covers(&self, other: &Self) -> bool {
-        self.matches(&other.text) && (self.is_prefix || !other.is_prefix)
-    }
 }
 
 /// The forms of a [`PrincipalPattern`], for error messages.
@@ -191,8 +185,6 @@ mod tests {
         let pattern = |text: &str| text.parse::<PrincipalPattern>();
         let sensors = pattern("user:sensor-*").unwrap();
         assert!(sensors.matches("user:sensor-7") && !sensors.matches("user:ann"));
-        assert!(sensors.covers(&pattern("user:sensor-7").unwrap()));
-        assert!(!pattern("user:sensor-").unwrap().covers(&sensors));
         let ann = Identity::user("ann").with_claims([("r", "x"), ("r", "admin"), ("s", "")]);
         let matches = ["claim:r=admin", "claim:r=ad*", "claim:r=ad", "claim:s=*"]
             .map(|text| pattern(text).unwrap().matches_identity(&ann));
