@@ -8,6 +8,8 @@ use weida_engine::config::{Diagnostics, Section, nearest};
 use weida_engine::report;
 
 const MAX_NAME_BYTES: usize = 64;
+/// After this many errors, no further one suggests a name. Each compares its name with all others.
+pub(crate) const MAX_SUGGESTIONS: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 pub(crate) struct Named {
@@ -68,6 +70,11 @@ pub(crate) fn check_reference(
     let is_unknown = |name: &&str| known.iter().all(|other| other != name);
     let Some(name) = section.text(key).filter(is_unknown) else {
         return;
+    };
+    let known = if out.error_count() < MAX_SUGGESTIONS {
+        known
+    } else {
+        &[]
     };
     let help = match nearest(name, known.iter().map(String::as_str)) {
         Some(suggestion) => format!("did you mean `{suggestion}`?"),

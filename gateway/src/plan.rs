@@ -10,6 +10,7 @@
 //! | [`resolve`] | each route's guarantee, names and expressions | the routes that feed it |
 //! | [`planner`] | each route's [`RouteConfig`] | all routes |
 
+mod bridges;
 pub(crate) mod budget;
 mod calls;
 mod cycles;
@@ -20,6 +21,7 @@ mod expressions;
 pub(crate) mod graph;
 mod guarantee;
 mod otherwise;
+mod outer_guarantees;
 mod paths;
 mod peer_writers;
 mod planner;
@@ -45,11 +47,13 @@ use weida_engine::adapter::{
 };
 use weida_engine::config::{Diagnostics, Location, Section};
 use weida_engine::report;
-use weida_engine::{DeliveryClass, Pattern, RouteId, Template};
+use weida_engine::{Pattern, RouteId, Template};
 use weida_expr::{Pipeline, ReplyTransform};
 
+pub(crate) use self::ends::NamedTables;
 pub(crate) use self::expressions::descriptor_copy;
-use self::graph::{Edge, Vertex};
+use self::graph::{Edge, Graph, Vertex};
+pub(crate) use self::outer_guarantees::{OuterGuarantees, ReaderClass};
 use self::planner::Planner;
 use self::resolve::Resolved;
 pub use self::table::{
@@ -70,6 +74,7 @@ pub(crate) struct RouteScope<'a> {
     pub(crate) adapters: &'a [AnyAdapter],
     /// The brokers and listeners whose tables were read successfully.
     pub(crate) instances: &'a [AnyInstance],
+    pub(crate) named_tables: &'a NamedTables<'a>,
     /// The adapters of which no table is missing from `instances`.
     pub(crate) complete_adapters: &'a [AnyAdapter],
     pub(crate) listeners: &'a [ListenerAddresses],
@@ -81,6 +86,18 @@ pub(crate) struct RouteScope<'a> {
 }
 
 impl<'a> RouteScope<'a> {
+    /// Returns the brokers or listeners among which are those that serve `end`.
+    fn instances_of(self, end: &AnyEnd) -> &'a [AnyInstance] {
+        if end.instance.is_empty() {
+            // Listeners come first.
+            let is_listener = |instance: &AnyInstance| instance.listener().is_some();
+            return &self.instances[..self.instances.partition_point(is_listener)];
+        }
+        let mut named = self.named_tables.instances(&end.instance);
+        let instance = named.find(|instance| instance.adapter == end.adapter);
+        instance.map(std::slice::from_ref).unwrap_or_default()
+    }
+
     /// Returns the context for validating a route's source or destination. It starts as a one-way
     /// route with an unknown source.
     const fn of_end(self, route: &'a str) -> EndScope<'a> {
@@ -133,13 +150,15 @@ pub(crate) fn load(
     let (reserved, disabled): (Vec<_>, Vec<_>) =
         (disabled.into_iter()).partition(|route| Edge::to(route) == Some(Edge::DeadLetters));
     check_unique_ids(reserved.iter().chain(&enabled).chain(&disabled), out);
-    otherwise::check(&enabled, out);
+    let alternatives = otherwise::alternatives(&enabled);
+    otherwise::check(&enabled, &alternatives, out);
     // The options end here, so running code cannot read them.
-    let planner = Planner::new(scope, &enabled);
-    let plan = |routes: &[Resolved]| Vec::from_iter(routes.iter().map(|route| planner.plan(route)));
-    let routes = plan(&enabled);
+    let graph = Graph::new(&enabled);
+    let mut planner = Planner::new(scope, &enabled, &graph, &alternatives);
+    let routes = Vec::from_iter(enabled.iter().map(|route| planner.plan(route)));
+    let disabled = Vec::from_iter(disabled.iter().map(|route| planner.plan(route)));
     cycles::check(&routes, &enabled, out);
-    (routes, plan(&disabled))
+    (routes, disabled)
 }
 
 /// Reports each route that has the ID of an earlier one.
@@ -201,7 +220,7 @@ pub struct RouteConfig {
     /// The expression that computes the payload of each reply.
     pub reply_transform: Option<Arc<ReplyTransform>>,
     /// With `otherwise`, the other routes that read the same source.
-    pub alternatives: Vec<Self>,
+    pub alternatives: Arc<[Self]>,
     /// The names of the source at its broker, such as a queue or a list of topics.
     pub source_names: Vec<String>,
     /// The destination for operators, such as `broker plant, queue readings`.
@@ -297,31 +316,6 @@ impl Vertex for RouteConfig {
 }
 
 impl RouteConfig {
-    /// Returns the routes that bring messages to this reader of a path, each with the reason why its
-    /// messages are only at-most-once on that way, if they are.
-    pub(crate) fn outer_guarantees<'a>(
-        &'a self,
-        all: &'a [Self],
-    ) -> Vec<(&'a Self, Option<&'static str>)> {
-        let limit = |route: &Self| {
-            // Such a writer leaves it to this reader to keep what has arrived.
-            let is_passed_on =
-                route.patience_at_readers.is_some() && self.route.plan.keeps_unacknowledged();
-            let is_limited = route.route.delivery() == DeliveryClass::AtMostOnce && !is_passed_on;
-            is_limited.then(|| route.delivery_limit.unwrap_or("as configured"))
-        };
-        let reliable = graph::roots(self, all, &[Edge::Path], |route| limit(route).is_none());
-        let guarantee = |entry: &'a Self| {
-            let is_reliable = reliable.iter().any(|other| std::ptr::eq(*other, entry));
-            let between = (!is_reliable).then_some("a route between is at-most-once");
-            (entry, limit(entry).or_else(|| limit(self)).or(between))
-        };
-        graph::entries(self, all)
-            .into_iter()
-            .map(guarantee)
-            .collect()
-    }
-
     /// Returns the route's source and destination. A route without [`from`](Self::from) has only a
     /// destination.
     pub fn ends(&self) -> impl Iterator<Item = RouteEnd<'_>> {

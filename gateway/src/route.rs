@@ -49,12 +49,12 @@ pub(crate) use self::orphan::{Orphan, OrphanError};
 pub(crate) use self::owned_state::OwnedState;
 use self::replay::Replay;
 use self::replies::{ReplyRoute, ReplyWindow};
-use self::rules::RouteRules;
+use self::rules::{Neighbors, RouteRules};
 use self::spool_move::SpoolMove;
 use self::tap::{RouteTaps, Selector, Tap};
 use self::timer::Timer;
 use crate::config::RouteConfig;
-use crate::plan::graph::{self, Edge};
+use crate::plan::graph::{Edge, Graph};
 use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, Unindexed};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
@@ -217,11 +217,11 @@ pub struct RouteHandle {
 struct RuleFilter {
     rules: RouteRules,
     /// The outer sources of the route's messages.
-    sources: Vec<AnyEnd>,
+    sources: Arc<[AnyEnd]>,
     /// All adapters, for a stored message from another source.
     adapters: Vec<AnyAdapter>,
     /// The ACL rules with a `deny_publish`. Empty if the route keeps names.
-    deny_rules: Vec<AclRule>,
+    deny_rules: Arc<[AclRule]>,
     /// The kind of path that the route reads, if any.
     own_path: Option<OwnPath>,
     carries_replies: bool,
@@ -359,38 +359,39 @@ impl RouteHandle {
     ) -> Arc<Self> {
         let shared = RouteShared::new(&config.route.id, persistence);
         let route = Self::new(config, shared);
-        route.update_dependent_state(&[], &[], &[], gateway_id, &Arc::default(), None);
+        let neighbors = Neighbors::new(&[], gateway_id);
+        route.update_dependent_state(&neighbors, &Arc::default(), &[], &Arc::default(), None);
         route.ends.activate();
         route
     }
 
-    /// Updates the state that depends on the other routes in `all`, such as loop detection and
-    /// the route that carries this route's dead letters, and on the `acl`.
+    /// Updates the state that depends on the other routes, such as loop detection and the route that
+    /// carries this route's dead letters, and on the ACL rules that have a `deny_publish`.
     pub(crate) fn update_dependent_state(
         &self,
-        all: &[RouteConfig],
-        acl: &[AclRule],
+        neighbors: &Neighbors<'_>,
+        deny_rules: &Arc<[AclRule]>,
         adapters: &[AnyAdapter],
-        gateway_id: GatewayId,
         tracer: &Arc<Tracer>,
         dead_letter_route: Option<&Self>,
     ) {
         let shared = &self.shared;
         let config = &self.config;
-        let rules = RouteRules::new(config, all, gateway_id, Arc::clone(&shared.stats));
+        let rules = RouteRules::among(config, neighbors, Arc::clone(&shared.stats));
         shared.ends.store(Some(Arc::new(self.ends.clone())));
         let route_tracer = RouteTracer::new(tracer, config);
         // The operator has chosen where dead letters go, whatever their senders may publish.
         let may_rename = !config.route.keeps_names() && !config.carries_dead_letters();
-        let is_checked = |rule: &&AclRule| may_rename && !rule.deny_publish.is_empty();
-        let entries = graph::senders(config, all).into_iter();
-        let sources = entries.filter_map(|entry| entry.from.clone());
         shared.engine.set_name(self.name().clone());
         shared.engine.set_filter(Arc::new(RuleFilter {
             rules,
-            sources: sources.collect(),
+            sources: neighbors.sources(config),
             adapters: adapters.to_vec(),
-            deny_rules: acl.iter().filter(is_checked).cloned().collect(),
+            deny_rules: if may_rename {
+                Arc::clone(deny_rules)
+            } else {
+                Arc::default()
+            },
             own_path: config.source.own_path,
             carries_replies: config.replies_of().is_some(),
             weida_address: config.weida_address.clone(),
@@ -695,8 +696,8 @@ impl RouteHandle {
 /// Returns `routes` in the order in which a message passes them: the readers of a path come after its
 /// writers.
 pub(crate) fn writers_first(routes: &[Arc<RouteHandle>]) -> Vec<Arc<RouteHandle>> {
-    let configs = Vec::from_iter(routes.iter().map(|route| route.config()));
-    let order = graph::upstream_first(&configs, &[Edge::Path]).into_iter();
+    let graph = Graph::new(routes.iter().map(|route| route.config()));
+    let order = graph.upstream_first(&[Edge::Path]).into_iter();
     order.map(|index| Arc::clone(&routes[index])).collect()
 }
 

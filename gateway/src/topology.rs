@@ -22,7 +22,7 @@ pub mod drain;
 mod prepare;
 mod sockets;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::future::{Future, pending};
 use std::sync::Arc;
@@ -98,6 +98,28 @@ fn stops_last(adapter: &AnyAdapter) -> bool {
 /// Returns whether two components have the same role and name, even if their protocols differ.
 fn has_same_name(one: &AnySpec, other: &AnySpec) -> bool {
     one.adapter.role == other.adapter.role && one.name() == other.name()
+}
+
+/// The components of one configuration by their names, which a listener and a broker can share.
+struct ComponentsByName<'a>(HashMap<&'a str, Vec<&'a RunningComponent>>);
+
+impl<'a> ComponentsByName<'a> {
+    fn new(components: &'a [RunningComponent]) -> Self {
+        let mut by_name = HashMap::<_, Vec<_>>::new();
+        for component in components {
+            by_name
+                .entry(component.spec.name())
+                .or_default()
+                .push(component);
+        }
+        Self(by_name)
+    }
+
+    /// Returns the component that `spec` configures, possibly in another way.
+    fn find(&self, spec: &AnySpec) -> Option<&'a RunningComponent> {
+        let mut named = self.0.get(spec.name())?.iter().copied();
+        named.find(|component| component.spec.is_same_component(spec))
+    }
 }
 
 /// Keeps the keys of token issuers up to date, and disconnects clients whose login is no longer
@@ -252,16 +274,15 @@ impl Topology {
         let active = self.active.config.as_ref();
         let acl_changed = active.is_some_and(|active| active.acl != config.acl);
         self.stopping.retain(|(.., lifetime)| !lifetime.has_ended());
+        let successors = ComponentsByName::new(next);
+        let next_routes = Vec::from_iter(config.routes.iter().map(|route| route.route.id.clone()));
         for old in &self.active.components {
-            let mut successors = next.iter();
-            match successors.find(|new| new.spec.is_same_component(&old.spec)) {
+            match successors.find(&old.spec) {
                 Some(new) if Arc::ptr_eq(&new.handle, &old.handle) => continue,
                 Some(_) => {}
                 None => {
                     let routes_moved = !draining.any_delivers_to(&old.spec);
-                    let next_routes = config.routes.iter().map(|route| route.route.id.clone());
-                    old.handle
-                        .removed(routes_moved, &Vec::from_iter(next_routes));
+                    old.handle.removed(routes_moved, &next_routes);
                 }
             }
             let feeds_active_route = |route: &RouteConfig| {

@@ -15,7 +15,7 @@ pub(crate) mod headers;
 pub(crate) mod listener;
 mod outgoing;
 mod requester;
-mod topic;
+pub(crate) mod topic;
 pub(crate) mod window;
 
 pub(crate) use topic::REPLY_PREFIX;

@@ -22,7 +22,7 @@ pub use self::component::Inspector;
 use self::component::WeidaComponent;
 use crate::config::{
     ListenerOptions, SITE_EVENTS, SinkConfig, SinkPattern, SourceConfig, SourcePattern,
-    WeidaConfig, check_address, end_node, is_inlet,
+    WeidaConfig, check_address, end_node, inlets,
 };
 use crate::link::frame::MAX_FILTERS;
 use crate::link::remote::NOT_CONNECTED;
@@ -298,9 +298,10 @@ pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
                 section: &sink.section,
             })
         });
+    let inlets = inlets(spec);
     let sources = spec.sources.iter().filter_map(|source| {
         let path = source.config.path()?;
-        if is_inlet(spec, &source.spec.route.id) {
+        if inlets.contains(&source.spec.route.id) {
             return None;
         }
         Some(BoundEnd {
@@ -317,25 +318,30 @@ pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
 
 /// Checks the routes that share a queue, which `check_shared_paths` allows.
 fn check_queues(spec: &Spec, out: &mut Diagnostics) {
-    let sinks = Vec::from_iter(spec.sinks.iter().filter(|sink| sink.config.is_queue()));
-    for (index, sink) in sinks.iter().enumerate() {
+    let inlets = inlets(spec);
+    let mut first_writers = BTreeMap::new();
+    let mut first_inlets = BTreeMap::new();
+    for sink in spec.sinks.iter().filter(|sink| sink.config.is_queue()) {
         let path = &sink.config.weida;
-        for first in sinks[..index]
-            .iter()
-            .filter(|first| first.config.weida == *path)
-        {
-            let route = &first.spec.route.name;
-            let message = if first.config.pattern() != sink.config.pattern() {
-                format!("route `{route}` binds {path} with another pattern")
-            } else if is_inlet(spec, &first.spec.route.id) && is_inlet(spec, &sink.spec.route.id) {
-                format!("route `{route}` already receives what peers send to {path}")
-            } else {
-                continue;
-            };
-            let help = "choose another path for this route";
-            out.error("E034", sink.section.value("weida"), message, help);
-            break;
-        }
+        let first = *first_writers.entry(path).or_insert(sink);
+        let route = &sink.spec.route;
+        let inlet =
+            (inlets.contains(&route.id)).then(|| *first_inlets.entry(path).or_insert(route));
+        let message = if first.config.pattern() != sink.config.pattern() {
+            format!(
+                "route `{}` binds {path} with another pattern",
+                first.spec.route.name
+            )
+        } else if let Some(other) = inlet.filter(|inlet| inlet.id != route.id) {
+            format!(
+                "route `{}` already receives what peers send to {path}",
+                other.name
+            )
+        } else {
+            continue;
+        };
+        let help = "choose another path for this route";
+        out.error("E034", sink.section.value("weida"), message, help);
     }
     let mut consumed = BTreeMap::new();
     for source in &spec.sources {
@@ -360,12 +366,14 @@ fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
     let mut ends = bound_ends(spec);
     // That route exists only beside another publisher, which has any error.
     ends.retain(|end| !end.is_peer_writer);
-    for (index, end) in ends.iter().enumerate() {
+    let mut first_ends = BTreeMap::<&str, &BoundEnd<'_>>::new();
+    for end in &ends {
         let path = end.path.as_str();
         let mut listeners = spec.instances.iter();
         let query_listener =
             listeners.find(|listener| listener.options.acl_query_path.as_deref() == Some(path));
-        let first = ends[..index].iter().find(|first| first.path == path);
+        let first = first_ends.get(path).copied();
+        first_ends.entry(path).or_insert(end);
         let message = match (
             query_listener,
             first.map(|first| (first.route, first.pattern)),
@@ -437,7 +445,15 @@ fn check_return_acl(spec: &Spec, out: &mut Diagnostics) {
 }
 
 fn check_acl(spec: &Spec, out: &mut Diagnostics) {
-    let ends = bound_ends(spec);
+    let mut usable = BTreeSet::new();
+    for end in bound_ends(spec) {
+        if end.pattern.is_some() {
+            usable.insert(("publish", end.path.clone()));
+        }
+        if matches!(end.pattern, None | Some(SourcePattern::Queue)) {
+            usable.insert(("subscribe", end.path));
+        }
+    }
     for rule in &spec.acl {
         // Skip a rule that applies to all listeners: its entries may be topics of another protocol.
         if rule.listener.is_none() {
@@ -447,17 +463,10 @@ fn check_acl(spec: &Spec, out: &mut Diagnostics) {
             ("publish", &rule.publish, "receives"),
             ("subscribe", &rule.subscribe, "publishes"),
         ] {
-            let matches_direction = |end: &&BoundEnd<'_>| {
-                end.pattern == Some(SourcePattern::Queue)
-                    || end.pattern.is_some() == (key == "publish")
-            };
             for (index, path) in paths.iter().enumerate() {
                 if path.starts_with('/')
                     && !path.contains("{peer}")
-                    && !ends
-                        .iter()
-                        .filter(matches_direction)
-                        .any(|end| end.path == *path)
+                    && !usable.contains(&(key, path.clone()))
                 {
                     report!(out, warning "W010" at rule.section.item(key, index),
                         "no route {verb} at {path}";
@@ -500,6 +509,7 @@ fn check_groups(spec: &Spec, out: &mut Diagnostics) {
     for rule in &spec.acl {
         for (index, principal) in rule.principals.iter().enumerate() {
             if let Some(group) = principal.parts().0.strip_prefix("group:")
+                && !groups.contains(principal.parts().0)
                 && !groups.iter().any(|group| principal.matches(group))
                 // A new hub has its rule for the sites before it has invited the first.
                 && (group != "sites" || !spec.settings.peers.is_empty())

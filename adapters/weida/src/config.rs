@@ -1,5 +1,6 @@
 //! The configuration keys of weida listeners, sources and destinations, and their validation.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -350,16 +351,18 @@ impl SinkConfig {
     }
 }
 
-/// Returns whether a route has a queue's path as both its source and its destination. The messages
-/// that peers send to that queue then pass through the route.
-pub(crate) fn is_inlet(spec: &ComponentSpec<impl WeidaConfig>, route: &RouteId) -> bool {
-    let source = spec.sources.iter().find(|end| end.spec.route.id == *route);
-    let sink = spec.sinks.iter().find(|end| end.spec.route.id == *route);
-    source.zip(sink).is_some_and(|(source, sink)| {
+/// Returns the routes that have a queue's path as both their source and their destination. The
+/// messages that peers send to that queue then pass through the route.
+pub(crate) fn inlets(spec: &ComponentSpec<impl WeidaConfig>) -> HashSet<&RouteId> {
+    let queues = spec.sinks.iter().filter(|sink| sink.config.is_queue());
+    let queues: HashSet<_> = queues
+        .map(|sink| (&sink.spec.route.id, &sink.config.weida))
+        .collect();
+    let inlets = spec.sources.iter().filter(|source| {
         source.config.pattern() == SourcePattern::Pull
-            && sink.config.is_queue()
-            && source.config.weida == sink.config.weida
-    })
+            && queues.contains(&(&source.spec.route.id, &source.config.weida))
+    });
+    inlets.map(|source| &source.spec.route.id).collect()
 }
 
 /// Validates the `weida` key of a source or destination: a path if `binds` is set, and otherwise a

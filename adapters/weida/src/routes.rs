@@ -42,7 +42,7 @@ use self::outgoing::{Destination, Remotes, Starter, Subscription, Tasks};
 use self::source::{PullEndpoint, PullSource, QueueSource, ReplySource, SubscribedRoute};
 
 use crate::config::{
-    SITE_EVENTS, SinkConfig, SinkPattern, SourceConfig, SourcePattern, WeidaConfig, is_inlet,
+    SITE_EVENTS, SinkConfig, SinkPattern, SourceConfig, SourcePattern, WeidaConfig, inlets,
 };
 use crate::listener::Listener;
 use crate::peer_path;
@@ -83,9 +83,10 @@ impl RouteChanges {
             sites: cx.shared(),
             ..Self::default()
         };
+        let inlets = inlets(spec);
         for source in &spec.sources {
             let route = WeidaRoute::new(&source.spec, cx)?;
-            if rebuilt_routes.contains(route.id()) && !is_inlet(spec, route.id()) {
+            if rebuilt_routes.contains(route.id()) && !inlets.contains(route.id()) {
                 changes.sources.push((route, source.config.clone()));
             }
         }
@@ -178,9 +179,9 @@ impl ActiveRoutes {
             unchanged: &unchanged,
             tasks,
         };
-        self.subscribers
-            .retain(|path, _| publish_paths.contains(path));
-        self.paths.retain(&publish_paths, &unchanged);
+        let published: HashSet<&String> = publish_paths.iter().collect();
+        self.subscribers.retain(|path, _| published.contains(path));
+        self.paths.retain(&published, &unchanged);
         self.start_sources(sources, &mut starter);
         if let Some(queues) = queues {
             self.queues

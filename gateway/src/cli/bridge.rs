@@ -598,11 +598,7 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
     if !verify_route(&config).await && !config.has_run_before() {
         return Exit::BrokerFailed;
     }
-    let guarantees: Vec<_> = config
-        .routes
-        .iter()
-        .map(|route| guarantee::describe(route, &config))
-        .collect();
+    let guarantees = guarantee::describe_routes(&config);
     // A gateway reloads on SIGHUP. A bridge must not outlive its terminal.
     let mut hangup = match signal(SignalKind::hangup()) {
         Ok(hangup) => hangup,

@@ -96,11 +96,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Exit {
             terminal::report(&report);
             match (code, &config) {
                 (Exit::Success, Some(config)) => {
-                    let mut lines: Vec<_> = config
-                        .routes
-                        .iter()
-                        .map(|route| guarantee::describe(route, config))
-                        .collect();
+                    let mut lines = guarantee::describe_routes(config);
                     lines.push(format!(
                         "{}: valid; {}",
                         input.file.display(),

@@ -16,7 +16,7 @@ use weida_engine::config::{
 use weida_engine::report;
 
 use self::address::{report_joined_urls, report_missing_address};
-use self::listener::{check_addresses, check_listener};
+use self::listener::{BoundAddresses, check_addresses, check_listener};
 use self::protocol::select_adapter;
 use crate::names::unique_name;
 
@@ -58,6 +58,7 @@ pub(super) fn read(
 ) -> (Vec<AnyInstance>, InstanceNames) {
     let mut instances = Vec::new();
     let mut names = InstanceNames::default();
+    let mut bound = BoundAddresses::default();
     for role in [RoleKind::Listener, RoleKind::Broker] {
         let table = role.as_str();
         let mut taken = HashSet::new();
@@ -87,7 +88,7 @@ pub(super) fn read(
             if let Some(listener) = instance.listener() {
                 let is_valid = out.error_count() == errors_before;
                 check_listener(&instance, listener, is_valid, root, out);
-                check_addresses(&instance, &instances, out);
+                check_addresses(&instance, &instances, &bound, out);
             }
             if let Some(broker) = instance.broker()
                 && section.has("reconnect.max")
@@ -106,6 +107,7 @@ pub(super) fn read(
             if is_required {
                 names.required.push(name);
             }
+            bound.insert(&instance, instances.len());
             instances.push(instance);
         }
     }

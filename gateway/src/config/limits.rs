@@ -1,5 +1,7 @@
 //! `[limits]`, and the limits that are derived from it or checked against it.
 
+use std::collections::HashMap;
+
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
@@ -172,19 +174,29 @@ pub(super) fn apply_message_size_limits(
     out: &mut Diagnostics,
 ) {
     let has_general_limit = root.section("limits").has("max_message_bytes");
+    // An end without a name belongs to all listeners of its adapter.
+    let mut largest_routes = HashMap::new();
+    for RouteEnd { end, spec, .. } in ends.iter().filter(|end| end.spec.checks_message_size) {
+        let key = (
+            end.adapter.protocol,
+            end.adapter.role.as_str(),
+            &*end.instance,
+        );
+        let largest = largest_routes.entry(key).or_insert(&spec.route);
+        if spec.route.max_message_bytes >= largest.max_message_bytes {
+            *largest = &spec.route;
+        }
+    }
     for instance in instances {
         let general = match instance.caps.default_max_message_bytes {
             Some(bytes) if !has_general_limit => bytes as u64,
             _ => limits.max_message_bytes.as_u64(),
         };
-        let listener_ends = ends.iter().filter(|RouteEnd { end, spec, .. }| {
-            spec.checks_message_size
-                && end.adapter == instance.adapter
-                && (end.instance.is_empty() || end.instance == instance.name)
-        });
-        let routes = listener_ends.map(|end| &end.spec.route);
-        let largest = routes.max_by_key(|route| route.max_message_bytes);
-        let needed = largest.map_or(0, |route| route.max_message_bytes as u64);
+        let adapter = &instance.adapter;
+        let of_name = |name| largest_routes.get(&(adapter.protocol, adapter.role.as_str(), name));
+        let largest = of_name(&*instance.name).or_else(|| of_name(""));
+        let largest = largest.map(|route| (route.name.clone(), route.max_message_bytes as u64));
+        let needed = largest.as_ref().map_or(0, |(_, bytes)| *bytes);
         let location = instance.section.value("max_message_bytes");
         let Some(listener) = instance.listener_mut() else {
             continue;
@@ -192,12 +204,12 @@ pub(super) fn apply_message_size_limits(
         let default = Size::new(needed.max(general));
         let limit = listener.max_message_bytes.get_or_insert(default).as_u64();
         if limit < needed
-            && let Some(route) = largest
+            && let Some((route, _)) = largest
         {
             let limit = format_size(limit);
             let needed = format_size(needed);
             report!(out, warning "W015" at location,
-                "route `{}` allows messages of {needed}, but this listener only {limit}", route.name;
+                "route `{route}` allows messages of {needed}, but this listener only {limit}";
                 help: "set `max_message_bytes = \"{needed}\"`");
         }
     }

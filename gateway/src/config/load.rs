@@ -301,6 +301,7 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         root: &root,
         adapters: &input.adapters,
         instances: &instances,
+        named_tables: &plan::NamedTables::new(&root, &instances),
         complete_adapters: &instances::complete_adapters(&instances, &root, &input.adapters),
         listeners: &plan::listener_addresses(&instances),
         settings: &settings,

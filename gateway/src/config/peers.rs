@@ -1,5 +1,7 @@
 //! Reads and validates `[link]` and the `[[peer]]` tables.
 
+use std::collections::{HashMap, HashSet};
+
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weida::Fingerprint;
@@ -39,6 +41,8 @@ pub(super) fn link(root: &Section, out: &mut Diagnostics) -> LinkSettings {
 
 pub(super) fn read(root: &Section, out: &mut Diagnostics) -> Vec<NamedPeer> {
     let mut peers: Vec<NamedPeer> = Vec::new();
+    let mut names = HashSet::new();
+    let mut owners = HashMap::<Fingerprint, usize>::new();
     for section in root.sections("peer") {
         let Some(PeerTable { name, key, groups }) = section.parse(out) else {
             continue;
@@ -50,17 +54,16 @@ pub(super) fn read(root: &Section, out: &mut Diagnostics) -> Vec<NamedPeer> {
         let Some(keys) = parse_keys(&key, &section, out) else {
             continue;
         };
-        if peers.iter().any(|other| *other.name == name) {
+        if names.contains(&name) {
             report!(out, error "E010" at section.value("name"), "peer `{name}` is defined twice";
                 help: "rename one of the two");
-        } else if let Some(other) = peers
-            .iter()
-            .find(|other| other.keys().any(|key| keys.contains(&key)))
-        {
+        } else if let Some(owner) = keys.iter().filter_map(|key| owners.get(key)).min() {
             report!(out, error "E010" at section.value("key"),
-                "peer `{}` has the same key", other.name;
+                "peer `{}` has the same key", peers[*owner].name;
                 help: "give each peer its own key, or remove one of the two");
         } else {
+            names.insert(name.clone());
+            owners.extend(keys.iter().map(|key| (*key, peers.len())));
             peers.push(NamedPeer {
                 name: name.into(),
                 key: keys[0],

@@ -10,7 +10,7 @@ use weida_engine::config::MIB;
 use weida_engine::engine::RouteSettings;
 
 use super::RouteConfig;
-use super::graph::Edge;
+use super::graph::{Edge, Graph};
 use super::resolve::Resolved;
 
 /// The memory of an idle gateway.
@@ -133,18 +133,16 @@ impl Budget {
         }
     }
 
-    /// Returns the settings of `route`, which is one of `all`, within its share.
-    pub(super) fn settings(&self, route: &Resolved, all: &[Resolved]) -> RouteSettings {
+    /// Returns the settings of `route` within its share.
+    pub(super) fn settings(&self, route: &Resolved, graph: &Graph<'_, Resolved>) -> RouteSettings {
         let mut pools = Pools::new(route, self.pool_bytes);
         if route.draft.source.read_ahead == ReadAhead::BytesWithinShare {
             let largest = pools.largest_read.min(self.unpaced_read_bytes);
             pools.largest_read = largest.max(route.route.max_message_bytes);
         }
         // Each open call can bring a reply, which waits in the window of the route that carries it.
-        let carriers = all
-            .iter()
-            .filter(|other| Edge::between(route, *other) == Some(Edge::Replies));
-        let windows = carriers.map(|carrier| self.settings(carrier, &[]).window_messages());
+        let carriers = graph.readers(route, Edge::Replies);
+        let windows = carriers.map(|carrier| self.settings(carrier, graph).window_messages());
         RouteSettings {
             buffer_bytes: pools.buffer,
             window_bytes: pools.window,

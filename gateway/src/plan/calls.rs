@@ -26,7 +26,7 @@ impl RouteReader<'_> {
         mut scope: EndScope<'_>,
         out: &mut Diagnostics,
     ) -> Option<(SinkCaps, bool)> {
-        let instances = self.scope.instances;
+        let instances = self.scope.instances_of(to);
         let one_way = (to.clone()).sink_caps(instances, scope, &mut Diagnostics::default());
         if one_way.replies == Replies::ToMessages {
             return Some((to.sink_caps(instances, scope, out), false));
@@ -77,13 +77,13 @@ impl RouteReader<'_> {
         let mut to = ends::read(self.scope, &section, "to", End::Sink, out)?;
         let mut scope = self.scope.of_end(id.as_str());
         scope.source = Some(&source);
-        if to.exchange(self.scope.instances, scope) == Exchange::Request {
+        if to.exchange(self.scope.instances_of(&to), scope) == Exchange::Request {
             report!(out, error "E048" at section.key("to"),
                 "this destination expects requests, and a reply is a one-way message";
                 help: "send the replies to a path, and read it with another route");
             return None;
         }
-        let sink = to.sink_caps(self.scope.instances, scope, out);
+        let sink = to.sink_caps(self.scope.instances_of(&to), scope, out);
         Some(RouteDraft {
             name,
             id,

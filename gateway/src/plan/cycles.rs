@@ -5,6 +5,7 @@
 //! time.
 
 mod repeats;
+mod steps;
 
 use std::collections::{HashMap, VecDeque};
 
@@ -13,11 +14,12 @@ use weida_engine::config::Diagnostics;
 use weida_engine::{Template, TopicSyntax, report};
 
 use super::RouteConfig;
+use super::graph::Graph;
 use super::resolve::Resolved;
 use super::templates::replace_wildcards;
 
 /// One level of a topic pattern.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Level {
     Literal(String),
     Any,
@@ -42,11 +44,9 @@ pub(super) fn check(routes: &[RouteConfig], resolved: &[Resolved], out: &mut Dia
         .iter()
         .zip(resolved)
         .filter(|(_, resolved)| !resolved.draft.options.allow_cycle);
-    let hops: Vec<Hop<'_>> = checked.map(|(route, _)| Hop::new(route, routes)).collect();
-    let mut successors = Vec::new();
+    let graph = Graph::new(routes);
+    let hops: Vec<Hop<'_>> = checked.map(|(route, _)| Hop::new(route, &graph)).collect();
     for writer in &hops {
-        let mut readers: Vec<usize> = (0..hops.len()).collect();
-        readers.retain(|reader| writer.may_feed(&hops[*reader]));
         if writer.route.replies_of().is_some() && republishes_unchanged(writer.origin, writer.route)
         {
             let key = writer.route.sink.template_key;
@@ -62,7 +62,7 @@ pub(super) fn check(routes: &[RouteConfig], resolved: &[Resolved], out: &mut Dia
                  subscribers receive them twice";
                 help: "set another `{key}` in `to`, such as \"copy{}{{topic}}\", or add \
                        `allow_cycle = true` to the route", writer.route.sink.syntax.separator());
-        } else if gets_only_echoes(writer.route, routes) {
+        } else if gets_only_echoes(writer.route, &graph) {
             let key = writer.route.sink.template_key;
             report!(out, warning "W024" at writer.route.to.section.location(),
                 "this route would return messages to the broker and {key} that they came from, so \
@@ -70,11 +70,9 @@ pub(super) fn check(routes: &[RouteConfig], resolved: &[Resolved], out: &mut Dia
                 help: "set another `{key}` in `to`, such as \"copy{}{{topic}}\"",
                 writer.route.sink.syntax.separator());
         }
-        readers.retain(|reader| writer.forms_cycle_step(&hops[*reader]));
-        successors.push(readers);
     }
-    repeats::check(routes, out);
-    for cycle in find_cycles(&successors) {
+    repeats::check(routes, &graph, out);
+    for cycle in find_cycles(&steps::successors(&hops)) {
         let name = |index: &usize| hops[*index].route.route.name.as_str();
         let names: Vec<&str> = cycle.iter().chain(&cycle[..1]).map(name).collect();
         let last = cycle.iter().max().map_or(0, |index| *index);
@@ -86,16 +84,13 @@ pub(super) fn check(routes: &[RouteConfig], resolved: &[Resolved], out: &mut Dia
 }
 
 /// Returns whether `reader` leads back to where all writers of its path get their messages.
-fn gets_only_echoes(reader: &RouteConfig, all: &[RouteConfig]) -> bool {
-    let writers = Vec::from_iter(
-        all.iter()
-            .filter(|route| route.sink.is_read_by(&reader.source)),
-    );
-    let is_returned = |writer: &&RouteConfig| {
+fn gets_only_echoes(reader: &RouteConfig, graph: &Graph<'_, RouteConfig>) -> bool {
+    let mut writers = graph.feeders(reader).peekable();
+    let is_returned = |writer: &RouteConfig| {
         let keeps_names = writer.route.keeps_names() && reader.route.keeps_names();
         (keeps_names || reader.route.topic.is_static()) && republishes_unchanged(writer, reader)
     };
-    !writers.is_empty() && writers.iter().all(is_returned)
+    reader.source.own_path.is_some() && writers.peek().is_some() && writers.all(is_returned)
 }
 
 /// Returns whether `route` writes messages to the broker and topic from which `entry` has read them.
@@ -152,13 +147,11 @@ fn find_cycles(successors: &[Vec<usize>]) -> Vec<Vec<usize>> {
 }
 
 impl<'a> Hop<'a> {
-    fn new(route: &'a RouteConfig, routes: &'a [RouteConfig]) -> Self {
-        let origin_id = route
-            .dead_letters_of
-            .as_ref()
-            .or_else(|| route.replies_of());
-        let origin = origin_id.and_then(|of| routes.iter().find(|other| other.route.id == *of));
-        let origin = origin.unwrap_or(route);
+    fn new(route: &'a RouteConfig, graph: &Graph<'a, RouteConfig>) -> Self {
+        let origin = match route.own_source {
+            Some(_) => graph.feeders(route).next().unwrap_or(route),
+            None => route,
+        };
         let parse = |filter: &String| parse_filter(filter, origin.source.topics.syntax);
         let mut reads: Vec<_> = origin.source.topics.filters.iter().map(parse).collect();
         if reads.is_empty() {
@@ -175,17 +168,17 @@ impl<'a> Hop<'a> {
         }
     }
 
-    fn may_feed(&self, reader: &Self) -> bool {
-        let is_read =
-            |written: &TopicPattern| reader.reads.iter().any(|read| overlap(written, read));
-        self.route
-            .sink
-            .node
-            .is_same_node(&reader.origin.source.node)
-            && self.writes.iter().any(is_read)
+    /// Returns whether a step from this route can count toward a cycle error.
+    fn may_start_cycle_step(&self) -> bool {
+        match self.route.sink.node {
+            GraphNode::Broker(_) => self.route.sink.rejects_cycles,
+            GraphNode::Local(_) => true,
+            GraphNode::Unknown => false,
+        }
     }
 
-    /// Given that [`Self::may_feed`] holds, returns whether this step counts toward a cycle error.
+    /// Given that this route [may start one](Self::may_start_cycle_step) and `reader` follows it,
+    /// returns whether this step counts toward a cycle error.
     /// A step through a broker counts only if the destination rejects cycles and the reader
     /// subscribes to a topic that this route writes.
     fn forms_cycle_step(&self, reader: &Self) -> bool {
@@ -193,9 +186,6 @@ impl<'a> Hop<'a> {
         let source = &reader.origin.source;
         if !matches!(sink.node, GraphNode::Broker(_)) {
             return true;
-        }
-        if !sink.rejects_cycles {
-            return false;
         }
         let from = reader.route.from.as_ref();
         let subscriptions = from.and_then(|from| from.subscriptions(source, &self.route.to));
@@ -210,6 +200,19 @@ impl<'a> Hop<'a> {
         (is_fixed || !topic_selects_queue)
             && subscriptions.is_some_and(|found| found.filters.iter().any(is_written))
     }
+}
+
+/// Returns the levels of `pattern` for an [`OverlapIndex`](weida_engine::OverlapIndex).
+fn index_levels(pattern: &[Level]) -> Vec<Option<&str>> {
+    let mut levels = Vec::new();
+    for level in pattern {
+        match level {
+            Level::Literal(text) => levels.push(Some(text.as_str())),
+            Level::Any => levels.push(None),
+            Level::Rest => break,
+        }
+    }
+    levels
 }
 
 fn literal(text: &str, syntax: &TopicSyntax) -> Level {

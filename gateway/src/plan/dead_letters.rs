@@ -31,8 +31,9 @@ impl RouteReader<'_> {
         let mut to = ends::read(self.scope, &section, "to", End::Sink, out)?;
         let mut scope = self.scope.of_end(id.as_str());
         scope.source = Some(&source);
-        let expects_requests = to.exchange(self.scope.instances, scope) == Exchange::Request;
-        let sink = to.sink_caps(self.scope.instances, scope, out);
+        let expects_requests =
+            to.exchange(self.scope.instances_of(&to), scope) == Exchange::Request;
+        let sink = to.sink_caps(self.scope.instances_of(&to), scope, out);
         let handover = sink.handover;
         let no_confirmation_reason =
             (handover.confirms < Level::Receipt).then_some(handover.max_ack.1);

@@ -11,14 +11,9 @@ use super::{RouteOptions, ends};
 
 impl RouteReader<'_> {
     /// Returns the number of `[[route]]` tables whose table `key` names the socket of `end`.
-    pub(super) fn count_uses(&self, key: &str, end: &AnyEnd) -> usize {
-        let role = end.adapter.role.as_str();
-        let names_end = |route: &&Section| {
-            let table = route.section(key);
-            table.text(role).or_else(|| table.text("socket")) == Some(&end.instance)
-        };
-        let routes = self.scope.root.sections("route");
-        routes.iter().filter(names_end).count()
+    pub(super) fn count_uses(&self, key: &'static str, end: &AnyEnd) -> usize {
+        let socket = (key, end.adapter.role.as_str(), end.instance.to_string());
+        self.socket_uses.get(&socket).copied().unwrap_or_default()
     }
 
     /// Returns the route from the destination of `route` back to its source, unless a configured
@@ -31,10 +26,10 @@ impl RouteReader<'_> {
     ) -> Option<RouteDraft> {
         let id = format!("{}{RETURN_SUFFIX}", route.id);
         let name = format!("{}{RETURN_SUFFIX}", route.name);
-        let instances = self.scope.instances;
+        let instances = |end: &AnyEnd| self.scope.instances_of(end);
         let mut scope = self.scope.of_end(&id);
         let is_duplex =
-            |end: &AnyEnd| matches!(end.exchange(instances, scope), Exchange::Duplex { .. });
+            |end: &AnyEnd| matches!(end.exchange(instances(end), scope), Exchange::Duplex { .. });
         let address_key = |end: &AnyEnd| {
             if end.section.has("pattern") {
                 return None;
@@ -60,9 +55,9 @@ impl RouteReader<'_> {
         let mut problems = Diagnostics::default();
         let mut from = ends::read(self.scope, &section, "to", End::Source, &mut problems)?;
         let mut to = ends::read(self.scope, &section, "from", End::Sink, &mut problems)?;
-        let source = from.source_caps(instances, scope, &mut problems);
+        let source = from.source_caps(instances(&from), scope, &mut problems);
         scope.source = Some(&source);
-        let sink = to.sink_caps(instances, scope, &mut problems);
+        let sink = to.sink_caps(instances(&to), scope, &mut problems);
         if !self.names.insert(name.clone()) {
             report!(out, error "E010" at route.section.key("name"),
                 "the route for the opposite direction is named `{name}`, like another route";

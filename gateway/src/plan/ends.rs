@@ -1,6 +1,7 @@
 //! Reads the `from` or `to` table of a route (a route end). Finds the adapter of the broker or
 //! listener that the table names, and lets that adapter parse the remaining keys.
 
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use weida_engine::adapter::{AnyAdapter, AnyEnd, AnyInstance, RoleKind};
@@ -9,10 +10,36 @@ use weida_engine::engine::End;
 use weida_engine::report;
 
 use super::{EndTarget, RouteScope};
-use crate::names::names;
+use crate::names::{MAX_SUGGESTIONS, names};
 
 const ADD_BROKER_HELP: &str = "add a `[[broker]]` with a `name` and this `url`";
 const ROLES: [RoleKind; 2] = [RoleKind::Broker, RoleKind::Listener];
+
+/// The brokers and listeners by their names.
+#[derive(Debug)]
+pub(crate) struct NamedTables<'a> {
+    instances: HashMap<&'a str, Vec<&'a AnyInstance>>,
+    /// For each of [`ROLES`], the names of all tables, including those with errors.
+    names: [HashSet<String>; 2],
+}
+
+impl<'a> NamedTables<'a> {
+    pub(crate) fn new(root: &Section, all: &'a [AnyInstance]) -> Self {
+        let mut instances = HashMap::<_, Vec<_>>::new();
+        for instance in all {
+            instances.entry(&*instance.name).or_default().push(instance);
+        }
+        Self {
+            instances,
+            names: ROLES.map(|role| HashSet::from_iter(names(root, role.as_str()))),
+        }
+    }
+
+    /// Returns the listener and the broker with this name, as far as they were read successfully.
+    pub(super) fn instances(&self, name: &str) -> impl Iterator<Item = &'a AnyInstance> {
+        self.instances.get(name).into_iter().flatten().copied()
+    }
+}
 
 /// Reads the table `key` of `route`. Returns `None` without a diagnostic if the broker or listener
 /// that the table names has errors of its own.
@@ -121,8 +148,8 @@ fn find_instance(
             help: "replace it with `{}`", example_reference(scope, None, end));
         return None;
     };
-    let mut named: Vec<&AnyInstance> = scope.instances.iter().collect();
-    named.retain(|instance| *instance.name == *name && can_name_role(key, instance.adapter.role));
+    let mut named = Vec::from_iter(scope.named_tables.instances(name));
+    named.retain(|instance| can_name_role(key, instance.adapter.role));
     // `socket = NAME` can match both a listener and a broker. Prefer the one whose protocol
     // supports both roles, since `socket` is meant for such protocols.
     let mut socket_instances = named.iter().filter(|AnyInstance { adapter, .. }| {
@@ -168,8 +195,9 @@ fn can_name_role(key: &str, role: RoleKind) -> bool {
 
 /// Returns the roles of the tables with this name, including those with errors.
 fn roles_with_name(scope: RouteScope<'_>, name: &str) -> Vec<RoleKind> {
-    let has_name = |role: &RoleKind| names(scope.root, role.as_str()).contains(&name.to_owned());
-    ROLES.into_iter().filter(has_name).collect()
+    let roles = ROLES.into_iter().zip(&scope.named_tables.names);
+    let roles = roles.filter(|(_, names)| names.contains(name));
+    roles.map(|(role, _)| role).collect()
 }
 
 /// Returns the name of the broker that has this URL.
@@ -188,21 +216,24 @@ fn report_unknown(
     name: &str,
     out: &mut Diagnostics,
 ) {
-    let roles = ROLES.into_iter().filter(|role| can_name_role(key, *role));
-    let known = roles.flat_map(|role| names(scope.root, role.as_str()));
-    let known: Vec<String> = known.collect();
     let table = if key == "listener" { key } else { "broker" };
     let add = if name.contains("://") {
         format!("{ADD_BROKER_HELP}, and write its name here")
     } else {
         format!("add a `[[{table}]]` with `name = {name:?}`")
     };
-    let broker = broker_with_url(scope, name);
-    let similar = nearest(name, known.iter().map(String::as_str));
-    let help = match broker.as_deref().or(similar) {
-        Some(suggestion) => format!("did you mean `{suggestion}`?"),
-        None if known.is_empty() => add,
-        None => format!("use one of `{}`, or {add}", known.join("`, `")),
+    let help = if out.error_count() < MAX_SUGGESTIONS {
+        let roles = ROLES.into_iter().filter(|role| can_name_role(key, *role));
+        let known = Vec::from_iter(roles.flat_map(|role| names(scope.root, role.as_str())));
+        let broker = broker_with_url(scope, name);
+        let similar = nearest(name, known.iter().map(String::as_str));
+        match broker.as_deref().or(similar) {
+            Some(suggestion) => format!("did you mean `{suggestion}`?"),
+            None if known.is_empty() => add,
+            None => format!("use one of `{}`, or {add}", known.join("`, `")),
+        }
+    } else {
+        add
     };
     let name = weida_engine::config::mask_urls(name);
     let message = format!("there is no {key} `{name}`");

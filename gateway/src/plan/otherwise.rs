@@ -1,5 +1,7 @@
 //! Finds the routes whose messages a route with `otherwise` leaves to them.
 
+use std::collections::HashMap;
+
 use serde_json::Value;
 use weida_engine::config::Diagnostics;
 use weida_engine::report;
@@ -12,32 +14,43 @@ const SUBSCRIPTION_KEYS: [&str; 4] = ["qos", "consumer", "group", "subscription"
 /// The same for a source that is bound to an exchange.
 const BINDING_KEYS: [&str; 2] = ["queue", "declare"];
 
-/// Returns the routes among `all` to which `route` leaves their messages.
-pub(super) fn alternatives<'a>(route: &RouteDraft, all: &'a [Resolved]) -> Vec<&'a Resolved> {
-    if !route.options.otherwise {
-        return Vec::new();
+/// What the routes with the same source have in common: whether they carry requests, and their
+/// [`origin`].
+pub(super) type SourceKey = (bool, Option<Value>);
+
+pub(super) fn source_key(route: &RouteDraft) -> SourceKey {
+    (route.is_request, origin(route))
+}
+
+/// Returns the routes among `all` to which those with `otherwise` may leave messages.
+pub(super) fn alternatives(all: &[Resolved]) -> HashMap<SourceKey, Vec<&Resolved>> {
+    let mut alternatives = HashMap::<_, Vec<_>>::new();
+    for route in all.iter().filter(|route| !route.draft.options.otherwise) {
+        let key = source_key(&route.draft);
+        alternatives.entry(key).or_default().push(route);
     }
-    let is_alternative = |Resolved { draft: other, .. }: &&Resolved| {
-        !other.options.otherwise
-            && other.is_request == route.is_request
-            && origin(other) == origin(route)
-    };
-    all.iter().filter(is_alternative).collect()
+    alternatives
 }
 
 /// Reports each `otherwise` that has no effect, or would lose messages.
-pub(super) fn check(all: &[Resolved], out: &mut Diagnostics) {
+pub(super) fn check(
+    all: &[Resolved],
+    by_source: &HashMap<SourceKey, Vec<&Resolved>>,
+    out: &mut Diagnostics,
+) {
     let routes = all.iter().map(|route| &route.draft);
     for route in routes.filter(|route| route.options.otherwise) {
-        let alternatives = alternatives(route, all);
+        let alternatives = by_source.get(&source_key(route)).map(Vec::as_slice);
+        let alternatives = alternatives.unwrap_or_default();
         let location = route.section.key("otherwise");
         if alternatives.is_empty() {
             report!(out, warning "W015" at location,
                 "`otherwise` has no effect: no other route has the same source";
                 help: "remove it, or give another route the same `from` with other topic filters");
-        } else if let Some(other) = alternatives
-            .iter()
-            .find(|other| competes(route, &other.draft))
+        } else if route.source.readers_compete
+            && let Some(other) = alternatives
+                .iter()
+                .find(|other| competes(route, &other.draft))
         {
             report!(out, error "E031" at location,
                 "this route and `{}` share one queue, so each would discard the other's messages",
@@ -70,7 +83,7 @@ fn origin(route: &RouteDraft) -> Option<Value> {
     Some(table)
 }
 
-/// Returns whether a broker gives each message to only one of the two routes.
+/// Returns whether a broker gives each message to only one of two routes whose readers can compete.
 fn competes(route: &RouteDraft, other: &RouteDraft) -> bool {
     let Some((from, other)) = route.from.as_ref().zip(other.from.as_ref()) else {
         return false;
@@ -85,8 +98,7 @@ fn competes(route: &RouteDraft, other: &RouteDraft) -> bool {
     let has_same_queue = route.source.origin.flow.is_queue()
         && queue.is_some()
         && queue == other.section.text("queue");
-    route.source.readers_compete
-        && from.section.has("broker")
+    from.section.has("broker")
         && !has_own_queue
         && (has_same_queue || from.section.to_json() == other.section.to_json())
 }

@@ -9,7 +9,7 @@ use weida_engine::config::Diagnostics;
 use weida_engine::engine::{Ordering, Unroutable};
 use weida_engine::{DeliveryClass, Level};
 
-use super::graph::{self, Edge};
+use super::graph::{Edge, Graph};
 use super::guarantee::RouteDraft;
 use super::{DeadLetterDestination, DeadLetterTo, RouteOptions, RouteScope};
 
@@ -58,6 +58,19 @@ pub(super) fn origin_at_readers(writer: &RouteDraft) -> Origin {
         buffer: (origin.buffer.0.max(messages), origin.buffer.1.max(bytes)),
         ..origin.clone()
     }
+}
+
+/// Returns those keys of a writer that [`inherit_keys`] reads. Many writers have the same.
+pub(super) fn inheritable_keys(writer: &RouteOptions) -> RouteOptions {
+    let mut keys = RouteOptions {
+        delivery: writer.delivery,
+        overflow: writer.overflow,
+        on_unroutable: writer.on_unroutable,
+        ordering: writer.ordering,
+        ..RouteOptions::default()
+    };
+    keys.dead_letter.to = writer.dead_letter.to;
+    keys
 }
 
 /// Returns the keys of `reader`, with those of its `writers` that also apply to readers.
@@ -134,18 +147,22 @@ pub(super) fn agreed<W, T: PartialEq>(
 
 /// Lets each writer without a `max_message_bytes` take what its readers have asked for.
 pub(super) fn raise_size_limits(drafts: &mut [RouteDraft], default: usize) {
-    let order = graph::upstream_first(&Vec::from_iter(drafts.iter()), &[Edge::Path]);
-    for index in order.into_iter().rev() {
-        let reader = &drafts[index];
-        let limit = reader.options.max_message_bytes;
-        if !reader.options.enabled || limit.is_none_or(|limit| limit.get() <= default) {
-            continue;
-        }
-        let source = reader.source.clone();
-        for writer in drafts.iter_mut() {
-            if writer.sink.is_read_by(&source) && !writer.section.has("max_message_bytes") {
-                writer.options.max_message_bytes = writer.options.max_message_bytes.max(limit);
-            }
+    let graph = Graph::new(drafts.iter());
+    let is_raised = |route: &RouteDraft| !route.section.has("max_message_bytes");
+    let wanted_limit = |index: usize| {
+        let options = &graph.route(index).options;
+        let limit = options.max_message_bytes?;
+        (options.enabled && limit.get() > default).then_some(limit)
+    };
+    let wanted = graph.downstream(
+        |reader| reader.options.enabled && is_raised(reader),
+        wanted_limit,
+    );
+    let paths = Vec::from_iter(drafts.iter().map(|writer| graph.output(writer, Edge::Path)));
+    for (writer, path) in drafts.iter_mut().zip(paths) {
+        if is_raised(writer) {
+            let limit = wanted[path].last().copied();
+            writer.options.max_message_bytes = writer.options.max_message_bytes.max(limit);
         }
     }
 }

@@ -43,11 +43,11 @@ fn draft(path: &str, rule: &Section, scope: RouteScope<'_>) -> Option<RouteDraft
     let mut from = ends::read(scope, &section, "from", End::Source, &mut problems)?;
     let mut to = ends::read(scope, &section, "to", End::Sink, &mut problems)?;
     let mut end = scope.of_end(&name);
-    let mut source = from.source_caps(scope.instances, end, &mut problems);
+    let mut source = from.source_caps(scope.instances_of(&from), end, &mut problems);
     // What routes publish at the path does not reach this source, so they form no cycle with it.
     source.node = GraphNode::Local(format!("weida {name}"));
     end.source = Some(&source);
-    let sink = to.sink_caps(scope.instances, end, &mut problems);
+    let sink = to.sink_caps(scope.instances_of(&to), end, &mut problems);
     Some(RouteDraft {
         name: RouteId::new(&name),
         id: RouteId::new(&name),

@@ -1,41 +1,65 @@
 //! Builds the plan of a route from the whole graph. Nothing changes a plan afterwards.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use weida_engine::adapter::{GraphNode, HeaderChanges, LossPolicy, RouteSpec};
-use weida_engine::{DeliveryClass, Route, RouteId, Template};
+use weida_engine::adapter::{HeaderChanges, LossPolicy, RouteSpec};
+use weida_engine::{DeliveryClass, Route, Template};
 
+use super::bridges::Bridges;
 use super::budget::Budget;
-use super::graph::Edge;
+use super::graph::{Edge, Graph};
+use super::otherwise::SourceKey;
+use super::replies::ReplyPolicies;
 use super::resolve::Resolved;
 use super::settings::MAX_PENDING_REPLIES;
-use super::{OwnSource, RouteConfig, RouteScope, calls, ends, graph, otherwise, replies};
+use super::{OwnSource, RouteConfig, RouteScope, calls, ends, otherwise};
 
 /// The enabled routes of a gateway, and what they share.
 pub(super) struct Planner<'a> {
-    scope: RouteScope<'a>,
-    routes: &'a [Resolved],
+    graph: &'a Graph<'a, Resolved>,
     budget: Budget,
-    /// Each pair of a source and a destination that routes connect.
-    connections: BTreeSet<(&'a GraphNode, &'a GraphNode)>,
+    bridges: Bridges<'a>,
+    reply_policies: ReplyPolicies<'a>,
+    has_deny_rules: bool,
+    /// By junction, the HTTP listeners from which its messages come. `None` is any other source.
+    http_listeners: Vec<BTreeSet<Option<&'a Arc<str>>>>,
+    alternatives: &'a HashMap<SourceKey, Vec<&'a Resolved>>,
+    planned_alternatives: HashMap<SourceKey, Arc<[RouteConfig]>>,
+    /// The results of [`Self::renaming_readers`], by the junction and its other arguments.
+    known_readers: HashMap<(usize, bool, usize), Arc<[Route]>>,
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(scope: RouteScope<'a>, routes: &'a [Resolved]) -> Self {
+    /// `graph` has these `routes`, and `alternatives` are those of [`otherwise::alternatives`].
+    pub(super) fn new(
+        scope: RouteScope<'_>,
+        routes: &'a [Resolved],
+        graph: &'a Graph<'a, Resolved>,
+        alternatives: &'a HashMap<SourceKey, Vec<&'a Resolved>>,
+    ) -> Self {
+        let http_listener = |index: usize| {
+            let from = routes[index].draft.from.as_ref();
+            match from {
+                Some(from) if has_http_paths(&routes[index]) => Some(Some(&from.instance)),
+                Some(_) | None => Some(None),
+            }
+        };
         Self {
-            scope,
-            routes,
+            graph,
             budget: Budget::new(routes, scope.settings.memory_high),
-            connections: routes
-                .iter()
-                .flat_map(|route| connections(route, routes))
-                .collect(),
+            bridges: Bridges::new(routes, graph),
+            reply_policies: ReplyPolicies::new(routes),
+            has_deny_rules: scope.acl.iter().any(|rule| !rule.deny_publish.is_empty()),
+            http_listeners: graph.entries(&Edge::ALL, |_| true, http_listener),
+            alternatives,
+            planned_alternatives: HashMap::new(),
+            known_readers: HashMap::new(),
         }
     }
 
     /// Returns the plan of `resolved`.
-    pub(super) fn plan(&self, resolved: &Resolved) -> RouteConfig {
+    pub(super) fn plan(&mut self, resolved: &'a Resolved) -> RouteConfig {
         let Resolved {
             draft, templates, ..
         } = resolved;
@@ -46,12 +70,12 @@ impl<'a> Planner<'a> {
             route: Route {
                 readers: self.readers_for_listener(resolved),
                 path_listeners: self.path_listeners(resolved),
-                replies: replies::policy(draft, self.routes),
+                replies: self.reply_policies.of(draft),
                 ..resolved.route.clone()
             },
             source: draft.source.clone(),
             sink: draft.sink.clone(),
-            settings: self.budget.settings(resolved, self.routes),
+            settings: self.budget.settings(resolved, self.graph),
             loss: match options.delivery {
                 Some(DeliveryClass::AtMostOnce) => LossPolicy::Accept,
                 Some(DeliveryClass::AtLeastOnce) => LossPolicy::Forbid,
@@ -64,14 +88,13 @@ impl<'a> Planner<'a> {
             ordering_key: templates.ordering_key.clone(),
             headers: options.headers.clone(),
             max_pending_replies: MAX_PENDING_REPLIES,
-            is_two_way: self.is_two_way(resolved),
-            reverses: self.reversed_routes(resolved),
+            is_two_way: self.bridges.is_two_way(resolved),
+            reverses: self.bridges.reversed_routes(resolved),
             dead_letters_of: match &draft.own_source {
                 Some(OwnSource::DeadLetters(origin)) => Some(origin.clone()),
                 Some(OwnSource::Timer(_) | OwnSource::Replies(_)) | None => None,
             },
         };
-        let alternatives = otherwise::alternatives(draft, self.routes);
         RouteConfig {
             request_spec: draft
                 .sends_requests
@@ -93,10 +116,7 @@ impl<'a> Planner<'a> {
             query_values: templates.query_values.clone(),
             pipeline: resolved.pipeline.clone(),
             reply_transform: resolved.reply_transform.clone(),
-            alternatives: alternatives
-                .into_iter()
-                .map(|other| self.plan(other))
-                .collect(),
+            alternatives: self.alternatives(resolved),
             source_names: draft.from.iter().flat_map(ends::source_names).collect(),
             destination_label: ends::destination_label(&draft.to, draft.sink.address.as_deref()),
             weida_address: draft.to.section.text("weida").map(str::to_owned),
@@ -104,123 +124,87 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns whether `route` has a counterpart in the opposite direction, also where either
-    /// direction leads through paths.
-    fn is_two_way(&self, route: &Resolved) -> bool {
-        connections(route, self.routes)
-            .into_iter()
-            .any(|(from, to)| {
-                ![from, to].contains(&&GraphNode::Unknown) && self.connections.contains(&(to, from))
-            })
-    }
-
-    /// Returns [`RouteSpec::reverses`].
-    fn reversed_routes(&self, route: &Resolved) -> Vec<RouteId> {
-        let is_reversed = |writer: &&Resolved| {
-            route
-                .draft
-                .sink
-                .own_path
-                .or(writer.draft.source.own_path)
-                .is_some()
-                && matches!(writer.draft.sink.node, GraphNode::Broker(_))
-                && writer.draft.sink.node == route.draft.source.node
-                && is_reversal(route, writer, self.routes)
-        };
-        let writers = self.routes.iter().filter(is_reversed);
-        writers.map(|writer| writer.draft.id.clone()).collect()
+    /// Returns [`RouteConfig::alternatives`].
+    fn alternatives(&mut self, route: &Resolved) -> Arc<[RouteConfig]> {
+        if !route.draft.options.otherwise {
+            return Arc::default();
+        }
+        let key = otherwise::source_key(&route.draft);
+        if let Some(planned) = self.planned_alternatives.get(&key) {
+            return Arc::clone(planned);
+        }
+        let others = self.alternatives.get(&key).into_iter().flatten();
+        let planned: Arc<[RouteConfig]> = others.map(|other| self.plan(other)).collect();
+        self.planned_alternatives.insert(key, Arc::clone(&planned));
+        planned
     }
 
     /// Returns [`Route::path_listeners`].
     fn path_listeners(&self, route: &Resolved) -> Option<Vec<Arc<str>>> {
-        let has_paths = |route: &&Resolved| route.draft.source.origin.senders.http.is_some();
-        let entries = graph::roots(route, self.routes, &Edge::ALL, |_| true);
-        if !has_paths(&route) || entries.iter().all(has_paths) {
+        let listeners = &self.http_listeners[self.graph.input(route)];
+        if !has_http_paths(route) || !listeners.contains(&None) {
             return None;
         }
-        let listeners = entries
-            .into_iter()
-            .filter(has_paths)
-            .flat_map(|entry| &entry.draft.from);
-        Some(listeners.map(|from| Arc::clone(&from.instance)).collect())
+        Some(listeners.iter().flatten().copied().cloned().collect())
     }
 
     /// Returns [`Route::readers`]. With them, a listener can refuse a denied name as it does for a
     /// direct route.
-    fn readers_for_listener(&self, writer: &Resolved) -> Vec<Route> {
-        let mut rules = self.scope.acl.iter();
-        if writer.draft.is_from_listener() && rules.any(|rule| !rule.deny_publish.is_empty()) {
-            renaming_readers(writer, self.routes, false, 0)
+    fn readers_for_listener(&mut self, writer: &Resolved) -> Arc<[Route]> {
+        if writer.draft.is_from_listener() && self.has_deny_rules {
+            self.renaming_readers(writer, false, 0)
         } else {
-            Vec::new()
+            Arc::default()
         }
     }
-}
 
-/// Returns the readers of a writer's path, each with its own. Returns none unless one of them renames
-/// messages, and all their names can be built before the writers have changed a message.
-fn renaming_readers(
-    writer: &Resolved,
-    all: &[Resolved],
-    is_changed: bool,
-    depth: usize,
-) -> Vec<Route> {
-    /// Ends the search in a cycle of paths, which has its own error.
-    const MAX_DEPTH: usize = 4;
+    /// Returns the readers of a writer's path, each with its own. Returns none unless one of them
+    /// renames messages, and all their names can be built before the writers have changed a message.
+    fn renaming_readers(
+        &mut self,
+        writer: &Resolved,
+        is_changed: bool,
+        depth: usize,
+    ) -> Arc<[Route]> {
+        /// Ends the search in a cycle of paths, which has its own error.
+        const MAX_DEPTH: usize = 4;
 
-    if !writer.draft.has_only_readers() || depth == MAX_DEPTH {
-        return Vec::new();
-    }
-    let is_changed = is_changed
-        || writer.pipeline.is_some()
-        || writer.draft.options.headers != HeaderChanges::default();
-    let is_reader = |route: &&Resolved| writer.draft.sink.is_read_by(&route.draft.source);
-    let mut readers = Vec::new();
-    for reader in all.iter().filter(is_reader) {
-        let reads_content =
-            reader.route.topic.uses_headers() || reader.route.name_evaluator.is_some();
-        if is_changed && reads_content {
-            return Vec::new();
+        if !writer.draft.has_only_readers() || depth == MAX_DEPTH {
+            return Arc::default();
         }
-        readers.push(Route {
-            readers: renaming_readers(reader, all, is_changed, depth + 1),
-            ..reader.route.clone()
-        });
+        let is_changed = is_changed
+            || writer.pipeline.is_some()
+            || writer.draft.options.headers != HeaderChanges::default();
+        let graph = self.graph;
+        let key = (graph.output(writer, Edge::Path), is_changed, depth);
+        if let Some(known) = self.known_readers.get(&key) {
+            return Arc::clone(known);
+        }
+        let mut readers = Vec::new();
+        for reader in graph.readers(writer, Edge::Path) {
+            let reads_content =
+                reader.route.topic.uses_headers() || reader.route.name_evaluator.is_some();
+            if is_changed && reads_content {
+                readers.clear();
+                break;
+            }
+            readers.push(Route {
+                readers: self.renaming_readers(reader, is_changed, depth + 1),
+                ..reader.route.clone()
+            });
+        }
+        if !readers.iter().any(Route::may_rename) {
+            readers.clear();
+        }
+        Arc::clone(
+            self.known_readers
+                .entry(key)
+                .or_insert_with(|| readers.into()),
+        )
     }
-    if !readers.iter().any(Route::may_rename) {
-        readers.clear();
-    }
-    readers
 }
 
-/// Returns whether every way from `route` leads to another broker, from which `writer` gets the same
-/// topics.
-fn is_reversal(route: &Resolved, writer: &Resolved, all: &[Resolved]) -> bool {
-    let entries = graph::entries(writer, all);
-    let exits = graph::exits(route, all);
-    let leads_back = |exit: &&Resolved| {
-        let node = &exit.draft.sink.node;
-        let is_read = |entry: &&Resolved| {
-            entry.draft.source.node.is_same_node(node) && entry.route.may_read(&exit.route)
-        };
-        *node != route.draft.source.node && entries.iter().any(is_read)
-    };
-    !exits.is_empty() && exits.iter().all(leads_back)
-}
-
-/// Returns each pair of a source and a destination that `route` connects, by itself or together with
-/// other routes.
-fn connections<'a>(
-    route: &'a Resolved,
-    all: &'a [Resolved],
-) -> Vec<(&'a GraphNode, &'a GraphNode)> {
-    let entries = graph::entries(route, all).into_iter().chain([route]);
-    let sources = BTreeSet::from_iter(entries.map(|entry| &entry.draft.source.node));
-    let exits = graph::exits(route, all).into_iter().chain([route]);
-    let sinks = BTreeSet::from_iter(exits.map(|exit| &exit.draft.sink.node));
-    let mut pairs = Vec::new();
-    for source in sources {
-        pairs.extend(sinks.iter().map(|sink| (source, *sink)));
-    }
-    pairs
+/// Returns whether the topics of some of a route's messages are the paths of HTTP requests.
+const fn has_http_paths(route: &Resolved) -> bool {
+    route.draft.source.origin.senders.http.is_some()
 }

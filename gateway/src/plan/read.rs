@@ -1,6 +1,6 @@
 //! Reads the `[[route]]` tables into drafts, and adds the routes that they imply.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use weida_engine::adapter::{AnyEnd, EndScope, Exchange};
 use weida_engine::config::{Diagnostics, Section};
@@ -16,6 +16,25 @@ use crate::names::{check_spelling, unique_name};
 pub(super) struct RouteReader<'a> {
     pub(super) scope: RouteScope<'a>,
     pub(super) names: HashSet<String>,
+    pub(super) socket_uses: SocketUses,
+}
+
+/// The number of `[[route]]` tables by the key of an end, the role that it may name, and that name.
+type SocketUses = HashMap<(&'static str, &'static str, String), usize>;
+
+fn count_socket_uses(root: &Section) -> SocketUses {
+    let mut uses = SocketUses::new();
+    for route in root.sections("route") {
+        for key in ["from", "to"] {
+            let table = route.section(key);
+            for role in ["broker", "listener"] {
+                if let Some(name) = table.text(role).or_else(|| table.text("socket")) {
+                    *uses.entry((key, role, name.to_owned())).or_default() += 1;
+                }
+            }
+        }
+    }
+    uses
 }
 
 /// Returns the routes whose tables have no errors, in file order. Each is followed by the route of
@@ -24,6 +43,7 @@ pub(super) fn drafts(scope: RouteScope<'_>, out: &mut Diagnostics) -> Vec<RouteD
     let mut reader = RouteReader {
         scope,
         names: HashSet::new(),
+        socket_uses: count_socket_uses(scope.root),
     };
     let mut drafts = Vec::new();
     for table in readers::with_default_patterns(&scope.root.sections("route")) {
@@ -62,11 +82,11 @@ impl RouteReader<'_> {
         let to = ends::read(self.scope, &section, "to", End::Sink, out);
 
         // Each end is checked even if the other is missing, so that all errors appear at once.
-        let instances = self.scope.instances;
+        let instances = |end: &AnyEnd| self.scope.instances_of(end);
         let id = options.id.as_deref().or(name.as_deref()).unwrap_or("route");
         let id = RouteId::new(id);
         let mut scope = self.scope.of_end(id.as_str());
-        let exchange = |end: &AnyEnd| end.exchange(instances, scope);
+        let exchange = |end: &AnyEnd| end.exchange(instances(end), scope);
         let forwards_replies = options.reply.to.is_some();
         let source_exchange = match from.as_ref().map_or(Exchange::Either, exchange) {
             Exchange::Request if forwards_replies => {
@@ -86,7 +106,7 @@ impl RouteReader<'_> {
         scope.is_request = is_request && takes_requests(source_exchange);
         let source = from
             .as_mut()
-            .map(|end| end.source_caps(instances, scope, out))
+            .map(|end| end.source_caps(instances(end), scope, out))
             .or_else(|| period.map(timer::source_caps));
         let scope = EndScope {
             is_request: is_request && takes_requests(sink_exchange),
@@ -97,7 +117,7 @@ impl RouteReader<'_> {
         let (sink, sends_requests) = if forwards_replies {
             self.replying_sink(&section, &mut to, scope, out)?
         } else {
-            (to.sink_caps(instances, scope, out), false)
+            (to.sink_caps(instances(&to), scope, out), false)
         };
         let source = source?;
         if is_request && takes_requests(source_exchange) != takes_requests(sink_exchange) {

@@ -1,5 +1,6 @@
 //! Follows the edges of the [graph](super::graph), and resolves each route from those that feed it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use weida_engine::adapter::{
@@ -11,7 +12,7 @@ use weida_engine::engine::route::ReplyPolicy;
 use weida_engine::{ColumnEvaluator, Headers, NameEvaluator, Route, RouteId, Template};
 use weida_expr::{ArrivalStamps, Pipeline, ReplyTransform};
 
-use super::graph::{self, Edge, Vertex};
+use super::graph::{Edge, Graph, Vertex};
 use super::guarantee::RouteDraft;
 use super::templates::{self, Templates};
 use super::{
@@ -66,6 +67,65 @@ impl Vertex for Resolved {
     }
 }
 
+/// What the routes that feed a junction pass on to each of its readers.
+struct Feed {
+    /// The different origins of their messages.
+    origins: Vec<NamedOrigin>,
+    /// The different keys that a reader may inherit.
+    keys: Vec<RouteOptions>,
+    /// Whether the topic of each writer names its message.
+    names_message: bool,
+    /// The largest message that a writer takes.
+    max_message_bytes: usize,
+    /// Whether a writer adds the headers of clients.
+    has_clients: bool,
+    stamps: ArrivalStamps,
+    /// The route that carries the dead letters of all writers, if they have the same.
+    dead_letter_route: Option<RouteId>,
+}
+
+impl Feed {
+    /// `reader` is any route that `feeders` feed.
+    fn new(feeders: &[&Resolved], reader: &RouteDraft) -> Self {
+        let writers = if Edge::to(reader) == Some(Edge::Path) {
+            feeders
+        } else {
+            &[]
+        };
+        // Peers have no keys, so they take no part in what a reader inherits. An ACL rule must not
+        // change how it treats the messages of routes.
+        let declared = writers.iter().copied();
+        let declared = Vec::from_iter(declared.filter(|writer| !writer.draft.is_peer_writer()));
+        let mut keys = Vec::new();
+        for writer in &declared {
+            let inheritable = paths::inheritable_keys(&writer.draft.options);
+            if !keys.contains(&inheritable) {
+                keys.push(inheritable);
+            }
+        }
+        let mut origins = Vec::new();
+        for feeder in feeders {
+            for (name, origin) in &feeder.origins {
+                let mut from = feeder.draft.clone();
+                from.source.origin = origin.clone();
+                let origin = leave_route(&from, reader, feeder.can_wait());
+                add_origin(&mut origins, name, origin);
+            }
+        }
+        let routes = || writers.iter().map(|writer| &writer.route);
+        let stamps = writers.iter().map(|writer| writer.stamps.clone());
+        Self {
+            origins,
+            keys,
+            names_message: routes().all(|route| route.topic.names_message()),
+            max_message_bytes: routes().fold(0, |max, route| max.max(route.max_message_bytes)),
+            has_clients: routes().any(|route| route.add_client_headers),
+            stamps: (stamps.reduce(|all, next| all.shared_with(&next))).unwrap_or_default(),
+            dead_letter_route: paths::agreed(&declared, |writer| writer.dead_letter_route.clone()),
+        }
+    }
+}
+
 /// Resolves the routes that have no errors, and returns them in the order of `drafts`.
 pub(super) fn all(
     drafts: &[RouteDraft],
@@ -73,50 +133,50 @@ pub(super) fn all(
     out: &mut Diagnostics,
 ) -> Vec<Resolved> {
     let mut routes = Vec::from_iter(drafts.iter().map(|_| None::<Resolved>));
-    for index in graph::upstream_first(&Vec::from_iter(drafts), &Edge::ALL) {
+    let graph = Graph::new(drafts);
+    let mut feeds = HashMap::<usize, Feed>::new();
+    for index in graph.upstream_first(&Edge::ALL) {
         let mut draft = drafts[index].clone();
-        let is_reader =
-            |other: &RouteDraft| other.options.enabled && draft.sink.is_read_by(&other.source);
-        if draft.sink.own_path == Some(OwnPath::Published) && drafts.iter().any(is_reader) {
+        let mut readers = graph.readers(&drafts[index], Edge::Path);
+        if draft.sink.own_path == Some(OwnPath::Published)
+            && readers.any(|reader| reader.options.enabled)
+        {
             let path = draft.sink.address.as_deref().unwrap_or_default();
             draft.sink.handover = paths::handover_to_readers(path, scope);
         }
-        let is_feeder = |other: &&Resolved| match Edge::between(*other, &draft) {
-            Some(Edge::Path) => other.draft.options.enabled,
-            edge => edge.is_some(),
-        };
-        let feeders = Vec::from_iter(routes.iter().flatten().filter(is_feeder));
+        let feed = feeds.entry(graph.input(&draft)).or_insert_with(|| {
+            let is_at_path = Edge::to(&draft) == Some(Edge::Path);
+            let feeders = graph.feeder_indices(&draft).iter();
+            let mut feeders = Vec::from_iter(feeders.flat_map(|feeder| &routes[*feeder]));
+            feeders.retain(|feeder| feeder.draft.options.enabled || !is_at_path);
+            Feed::new(&feeders, &draft)
+        });
         routes[index] = if draft.is_return {
             let mut problems = Diagnostics::default();
-            let resolved = resolve(&draft, &feeders, scope, &mut problems);
+            let resolved = resolve(&draft, feed, scope, &mut problems);
             duplex::report_problems(&draft.section, &problems, out);
             resolved
         } else {
-            resolve(&draft, &feeders, scope, out)
+            resolve(&draft, feed, scope, out)
         };
+        // In a cycle, a reader has been resolved before this writer.
+        for edge in Edge::ALL {
+            feeds.remove(&graph.output(&draft, edge));
+        }
     }
     routes.into_iter().flatten().collect()
 }
 
 fn resolve(
     own: &RouteDraft,
-    feeders: &[&Resolved],
+    feed: &Feed,
     scope: RouteScope<'_>,
     out: &mut Diagnostics,
 ) -> Option<Resolved> {
-    let writers = if Edge::to(own) == Some(Edge::Path) {
-        feeders
-    } else {
-        &[]
-    };
-    // Peers have no keys, so they take no part in what a reader inherits. An ACL rule must not change
-    // how it treats the messages of routes.
-    let declared = writers.iter().copied();
-    let declared = Vec::from_iter(declared.filter(|writer| !writer.draft.is_peer_writer()));
-    let origins = origins(own, feeders);
+    let origins = origins(own, feed);
     let mut draft = with_origin(own, merge(&origins)?, scope);
     if own.is_reader() {
-        let keys = Vec::from_iter(declared.iter().map(|writer| &writer.draft.options));
+        let keys = Vec::from_iter(&feed.keys);
         // Peers may also write to an earlier path.
         let mut of_routes = origins.clone();
         of_routes.retain(|(name, _)| !is_peer_writer(name));
@@ -141,17 +201,13 @@ fn resolve(
         out,
     );
     let templates = templates?;
-    let names_message = templates.topic().names_message()
-        && writers
-            .iter()
-            .all(|writer| writer.route.topic.names_message());
+    let names_message = templates.topic().names_message() && feed.names_message;
     if draft.sink.deletions == Deletions::Applied && names_message {
         draft.sink.deletions = Deletions::ByOwnName;
     }
     // By default, a reader takes every message that a writer does.
-    let written_limits = writers.iter().map(|writer| writer.route.max_message_bytes);
-    let default_limit =
-        written_limits.fold(scope.settings.limits.max_message_bytes.get(), usize::max);
+    let general_limit = scope.settings.limits.max_message_bytes.get();
+    let default_limit = general_limit.max(feed.max_message_bytes);
     let max_bytes = draft
         .options
         .max_message_bytes
@@ -166,20 +222,16 @@ fn resolve(
     if !reads_headers {
         templates::check_unsent_headers(&draft, out);
     }
-    let stamps = arrival_stamps(writers, pipeline.as_deref());
-    let mut route = route(
-        &draft,
-        writers,
-        &templates,
-        pipeline.as_ref(),
-        max_bytes,
-        out,
-    );
+    let stamps = match &pipeline {
+        Some(pipeline) => pipeline.arrival_stamps(&feed.stamps),
+        None => feed.stamps.clone(),
+    };
+    let mut route = route(&draft, feed, &templates, pipeline.as_ref(), max_bytes, out);
     route.arrival_columns = stamps.columns().to_vec();
     Some(Resolved {
         stamps,
         settings: draft.settings(&route, own.own_policy()),
-        dead_letter_route: dead_letter_route(&draft, &declared),
+        dead_letter_route: dead_letter_route(&draft, feed),
         reply_transform: expressions::compile_reply_transform(&draft, out).map(Arc::new),
         draft,
         origins,
@@ -189,38 +241,25 @@ fn resolve(
     })
 }
 
-fn arrival_stamps(writers: &[&Resolved], pipeline: Option<&Pipeline>) -> ArrivalStamps {
-    let written = writers.iter().map(|writer| writer.stamps.clone());
-    let received = written.reduce(|all, next| all.shared_with(&next));
-    let received = received.unwrap_or_default();
-    match pipeline {
-        Some(pipeline) => pipeline.arrival_stamps(&received),
-        None => received,
-    }
-}
-
-/// Returns the different origins of the messages that `route` gets from `feeders`, or else its own.
-fn origins(route: &RouteDraft, feeders: &[&Resolved]) -> Vec<NamedOrigin> {
-    let mut origins = Vec::<NamedOrigin>::new();
-    for feeder in feeders {
-        for (name, origin) in &feeder.origins {
-            let mut from = feeder.draft.clone();
-            from.source.origin = origin.clone();
-            let origin = cross_edge(&from, route, feeder.can_wait());
-            match origins.iter().position(|(_, known)| *known == origin) {
-                None => origins.push((name.clone(), origin)),
-                // An origin has the peers' name only if no other route has it.
-                Some(index) if is_peer_writer(&origins[index].0) => {
-                    origins[index].0.clone_from(name);
-                }
-                Some(_) => {}
-            }
-        }
+/// Returns the different origins of the messages that `route` gets from `feed`, or else its own.
+fn origins(route: &RouteDraft, feed: &Feed) -> Vec<NamedOrigin> {
+    let mut origins = Vec::new();
+    for (name, origin) in &feed.origins {
+        add_origin(&mut origins, name, enter_route(origin, route));
     }
     if origins.is_empty() {
         origins.push((route.name.clone(), route.source.origin.clone()));
     }
     origins
+}
+
+fn add_origin(origins: &mut Vec<NamedOrigin>, name: &RouteId, origin: Origin) {
+    match origins.iter().position(|(_, known)| *known == origin) {
+        None => origins.push((name.clone(), origin)),
+        // An origin has the peers' name only if no other route has it.
+        Some(index) if is_peer_writer(&origins[index].0) => origins[index].0.clone_from(name),
+        Some(_) => {}
+    }
 }
 
 fn is_peer_writer(name: &RouteId) -> bool {
@@ -232,25 +271,37 @@ fn merge(origins: &[NamedOrigin]) -> Option<Origin> {
     origins.reduce(Origin::merge)
 }
 
-/// Returns the origin that the messages of the route `from` have at the route `to`. `can_wait` is
-/// [`Resolved::can_wait`] of `from`.
-fn cross_edge(from: &RouteDraft, to: &RouteDraft, can_wait: bool) -> Origin {
+/// Returns the origin that the messages of the route `from` have at the junction that `to` reads.
+/// `can_wait` is [`Resolved::can_wait`] of `from`.
+fn leave_route(from: &RouteDraft, to: &RouteDraft, can_wait: bool) -> Origin {
     if to.is_reader() {
         return paths::origin_at_readers(from);
     }
-    // A queue, a reply and a dead letter are sources in their own right.
-    let mut origin = Origin {
+    Origin {
         senders: from.senders(),
-        ..to.source.origin.clone()
-    };
-    if to.carries_replies() {
-        origin.flow = match from.source.origin.flow {
+        flow: match from.source.origin.flow {
             flow if flow.is_queue() => flow,
             _ if can_wait => Flow::Waits,
             _ => Flow::Impatient,
-        };
+        },
+        ..Origin::DEFAULT
     }
-    origin
+}
+
+/// Returns the origin that messages have at `route`, if they have `origin` at its junction.
+fn enter_route(origin: &Origin, route: &RouteDraft) -> Origin {
+    if route.is_reader() {
+        return origin.clone();
+    }
+    // A queue, a reply and a dead letter are sources in their own right.
+    let mut own = Origin {
+        senders: origin.senders.clone(),
+        ..route.source.origin.clone()
+    };
+    if route.carries_replies() {
+        own.flow = origin.flow;
+    }
+    own
 }
 
 /// Returns `route` as it is if its messages have this `origin`.
@@ -270,9 +321,11 @@ fn with_origin(route: &RouteDraft, origin: Origin, scope: RouteScope<'_>) -> Rou
         Flow::FanOut if draft.is_reader() && !draft.sends_requests && !draft.sink.has_readers() => {
             let mut end = scope.of_end(route.id.as_str());
             end.source = Some(&draft.source);
-            draft.sink = draft
-                .to
-                .sink_caps(scope.instances, end, &mut Diagnostics::default());
+            draft.sink = draft.to.sink_caps(
+                scope.instances_of(&route.to),
+                end,
+                &mut Diagnostics::default(),
+            );
         }
         _ => {}
     }
@@ -333,7 +386,7 @@ fn check_origins(
 
 fn route(
     draft: &RouteDraft,
-    writers: &[&Resolved],
+    feed: &Feed,
     templates: &Templates,
     pipeline: Option<&Arc<Pipeline>>,
     max_message_bytes: usize,
@@ -343,8 +396,7 @@ fn route(
     let mut in_destination = templates.of_destination().flat_map(Template::expressions);
     let name_evaluator = in_destination.next().and(pipeline).cloned();
     let column_evaluator = draft.sink.columns.first().and(pipeline).cloned();
-    let has_clients =
-        draft.is_from_listener() || writers.iter().any(|writer| writer.route.add_client_headers);
+    let has_clients = draft.is_from_listener() || feed.has_clients;
     let is_to_weida = draft.to.adapter.end_key.is_some();
     let mut set_headers = Headers::new();
     for (name, value) in &options.headers.set {
@@ -374,7 +426,7 @@ fn route(
         retain: options.retain,
         max_message_bytes,
         timeout: draft.timeout(),
-        readers: Vec::new(),
+        readers: Arc::default(),
         path_listeners: None,
         replies: ReplyPolicy::default(),
         losses: draft.losses(),
@@ -383,12 +435,12 @@ fn route(
 
 /// Returns the route that carries the dead letters of `draft` to a destination, if any. A reader
 /// without a `dead_letter.to` uses that of its only writer.
-fn dead_letter_route(draft: &RouteDraft, writers: &[&Resolved]) -> Option<RouteId> {
+fn dead_letter_route(draft: &RouteDraft, feed: &Feed) -> Option<RouteId> {
     if draft.dead_letter_to() == DeadLetterTo::Route {
         return Some(RouteId::new(&format!("{}{DEAD_LETTER_SUFFIX}", draft.id)));
     }
     if !draft.is_reader() || draft.section.has("dead_letter.to") {
         return None;
     }
-    paths::agreed(writers, |writer| writer.dead_letter_route.clone())
+    feed.dead_letter_route.clone()
 }

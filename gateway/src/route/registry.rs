@@ -30,6 +30,7 @@ use weida_engine::{
 };
 use weida_net::RemovedRoutes;
 
+use super::rules::Neighbors;
 use super::{RouteHandle, RouteShared};
 use crate::config::Config;
 use crate::plan::{REPLY_SUFFIX, RouteConfig};
@@ -196,9 +197,7 @@ impl RouteRegistry {
         tasks: &mut TaskScope,
     ) -> DrainingRoutes {
         let before = self.active.swap(Arc::clone(&table));
-        for route in table.all() {
-            self.update_dependent_state(route, config, &table);
-        }
+        self.update_dependent_state(config, &table);
         for route in table.all() {
             route.shared().set_stopped(false);
             if self.process.shared::<Retirement>().has_begun() {
@@ -214,28 +213,22 @@ impl RouteRegistry {
         }
 
         let mut draining = Vec::<DrainingRoute>::new();
+        let mut tokens = HashMap::<RouteId, CancellationToken>::new();
+        self.removed.lock().retain(|route| route.strong_count() > 0);
         for old in before.all() {
             if table.get(old.id()).is_some() {
                 continue;
             }
             old.stop_timer();
-            let mut removed = self.removed.lock();
-            removed.retain(|route| route.strong_count() > 0);
-            removed.push(Arc::downgrade(old));
+            self.removed.lock().push(Arc::downgrade(old));
             let is_disabled = table.configured.contains(old.id());
             let delivery_time = delivery_time(old.config(), config);
             let route = Arc::clone(old);
             let caller = old.config().replies_of().and_then(|id| before.get(id));
-            let caller = caller.map(|caller| {
-                let removed = draining
-                    .iter()
-                    .find(|other| other.route.id() == caller.id());
-                (
-                    caller.engine().clone(),
-                    removed.map(|removed| removed.drained.clone()),
-                )
-            });
+            let caller =
+                caller.map(|caller| (caller.engine().clone(), tokens.get(caller.id()).cloned()));
             let drained = CancellationToken::new();
+            tokens.insert(old.id().clone(), drained.clone());
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
                 // The calls that are still open need this route for their replies.
@@ -258,10 +251,7 @@ impl RouteRegistry {
                 drained,
             });
         }
-        let tokens = draining
-            .iter()
-            .map(|old| (old.route.id().clone(), old.drained.clone()));
-        self.process.shared::<RemovedRoutes>().set(tokens.collect());
+        self.process.shared::<RemovedRoutes>().set(tokens);
         DrainingRoutes(draining)
     }
 
@@ -277,28 +267,34 @@ impl RouteRegistry {
         }
     }
 
-    /// Updates the parts of a route that depend on the other routes.
-    fn update_dependent_state(&self, route: &RouteHandle, config: &Config, table: &RouteSet) {
-        let dead_letter_id = route.config().dead_letter_route.as_ref();
-        let dead_letter_route = dead_letter_id.and_then(|id| table.get(id).map(Arc::as_ref));
-        route.update_dependent_state(
-            &config.routes,
-            &config.acl,
-            &config.loaded.input.adapters,
-            self.process.gateway_id,
-            &self.tracer,
-            dead_letter_route,
-        );
+    /// Updates the parts of each route that depend on the other routes.
+    fn update_dependent_state(&self, config: &Config, table: &RouteSet) {
+        let neighbors = Neighbors::new(&config.routes, self.process.gateway_id);
+        let deny_rules = config
+            .acl
+            .iter()
+            .filter(|rule| !rule.deny_publish.is_empty());
+        let deny_rules = deny_rules.cloned().collect();
+        for route in table.all() {
+            let dead_letter_id = route.config().dead_letter_route.as_ref();
+            let dead_letter_route = dead_letter_id.and_then(|id| table.get(id).map(Arc::as_ref));
+            route.update_dependent_state(
+                &neighbors,
+                &deny_rules,
+                &config.loaded.input.adapters,
+                &self.tracer,
+                dead_letter_route,
+            );
+        }
     }
 }
 
 /// Returns how long a route that `next` removes may deliver before it spools the rest.
 fn delivery_time(route: &RouteConfig, next: &Config) -> Duration {
     let is_served = |from: &AnyEnd| next.components.iter().any(|spec| serves(spec, from));
-    let loses_source = route.from.as_ref().is_some_and(|from| !is_served(from));
-    if loses_source
-        && route.source.origin.flow.is_queue()
+    if route.source.origin.flow.is_queue()
         && route.source.origin.acks != Acks::Redelivers
+        && route.from.as_ref().is_some_and(|from| !is_served(from))
     {
         // Only the source's socket has its queue, which must reach the spool before that closes.
         next.settings.drain_timeout / 4

@@ -4,6 +4,7 @@
 //! outside the route's lock.
 
 mod loops;
+mod neighbors;
 mod place;
 mod second_pass;
 
@@ -28,7 +29,8 @@ use weida_engine::{
 use weida_expr::{Changes, EvalProblem, Parts, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
-use crate::plan::{RouteConfig, graph};
+pub(crate) use self::neighbors::Neighbors;
+use crate::plan::RouteConfig;
 
 /// The loop detection, expressions, limits and header changes of one route.
 #[derive(Debug)]
@@ -37,7 +39,7 @@ pub struct RouteRules {
     gateway_id: GatewayId,
     loops: LoopGuard,
     pipeline: Option<Arc<Pipeline>>,
-    alternatives: Vec<RouteConfig>,
+    alternatives: Arc<[RouteConfig]>,
     headers: HeaderChanges,
     /// The headers that the route removes, sets or computes. No sender's value of them passes.
     replaced_headers: HeaderNames,
@@ -64,7 +66,7 @@ pub struct RouteRules {
     /// Whether a route behind the destination's path reads `query`.
     forwards_query: bool,
     /// The expressions that read `claims` in such routes. The message may be stored before they run.
-    later_claim_readers: Vec<Arc<Pipeline>>,
+    later_claim_readers: Arc<[Arc<Pipeline>]>,
     /// Whether the route can replace a part of a message, whose original it must then keep.
     changes_messages: bool,
 }
@@ -80,21 +82,25 @@ impl RouteRules {
         gateway_id: GatewayId,
         stats: Arc<RouteStats>,
     ) -> Self {
+        Self::among(config, &Neighbors::new(all, gateway_id), stats)
+    }
+
+    /// Like [`new`](Self::new), for building the rules of many routes.
+    pub(crate) fn among(
+        config: &RouteConfig,
+        neighbors: &Neighbors<'_>,
+        stats: Arc<RouteStats>,
+    ) -> Self {
         let headers = &config.headers;
         let replaced = headers.set.keys().chain(headers.compute.keys());
         let pipeline = config.pipeline.as_deref();
         let reads_query = pipeline.is_some_and(|pipeline| pipeline.reads("query"));
-        let downstream = graph::downstream(config, all);
-        let later_readers = |variable: &'static str| {
-            let pipelines = downstream.iter().filter_map(|route| route.pipeline.clone());
-            pipelines.filter(move |pipeline| pipeline.reads(variable))
-        };
         Self {
             route: config.route.clone(),
-            loops: LoopGuard::new(config, all, gateway_id, stats),
-            gateway_id,
+            loops: LoopGuard::new(config, &neighbors.loops, stats),
+            gateway_id: neighbors.loops.gateway_id,
             pipeline: config.pipeline.clone(),
-            alternatives: config.alternatives.clone(),
+            alternatives: Arc::clone(&config.alternatives),
             headers: headers.clone(),
             replaced_headers: replaced
                 .chain(&headers.remove)
@@ -115,8 +121,8 @@ impl RouteRules {
             sends_requests: config.route.is_request || config.request_spec.is_some(),
             reports: config.settings.report.is_some(),
             reads_query,
-            forwards_query: later_readers("query").next().is_some(),
-            later_claim_readers: later_readers("claims").collect(),
+            forwards_query: neighbors.is_query_read(config),
+            later_claim_readers: neighbors.claim_readers(config),
             changes_messages: config.transforms()
                 || reads_query
                 || config.ordering_key.is_some()
@@ -246,7 +252,7 @@ impl RouteRules {
         if !self.reads_query && !self.forwards_query {
             remove_query(envelope);
         }
-        for pipeline in &self.later_claim_readers {
+        for pipeline in &*self.later_claim_readers {
             pipeline.keep_claims(envelope);
         }
         // Filter first, so that an excluded message cannot become a dead letter.

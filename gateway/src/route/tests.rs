@@ -29,6 +29,7 @@ use weida_engine::{
 
 use super::RouteHandle;
 use crate::config::{ConfigInput, load_text};
+use crate::route::rules::Neighbors;
 use crate::storage::Persistence;
 use crate::storage::tests::{FaultyStore, list, load_with_small_index};
 
@@ -528,10 +529,9 @@ async fn denied_name_stays_denied_when_no_source_leads_to_the_route() {
     let gateway_id = GatewayId([1; 8]);
     let route = RouteHandle::detached(config.routes[1].clone(), gateway_id, None);
     route.update_dependent_state(
-        &config.routes,
-        &acl,
+        &Neighbors::new(&config.routes, gateway_id),
+        &acl.into(),
         &input.adapters,
-        gateway_id,
         &Arc::default(),
         None,
     );

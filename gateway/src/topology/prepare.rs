@@ -20,7 +20,7 @@ use weida_login::{Credentials, PreparedCredentials};
 
 use super::component::{RunningComponent, TaskLifetime, Unbuilt, log_failure_to_open};
 use super::sockets::{ListenerSockets, check_unix_paths};
-use super::{Generation, has_same_name};
+use super::{ComponentsByName, Generation, has_same_name};
 use crate::config::{CANNOT_APPLY_CODE, Config, UnchangedTables};
 use crate::route::registry::{RouteRegistry, RouteSet};
 use crate::storage::addresses::BrokerAddresses;
@@ -118,13 +118,11 @@ impl ReloadPlanner {
     /// other end of such a route to restart, so this repeats until the set of routes stops growing.
     fn plan(&self, config: &Config, retried: &[&AnySpec]) -> (Vec<Action<'_>>, HashSet<RouteId>) {
         let mut rebuilt_routes = self.routes.active().changed(config);
-        let initial_action = |spec: &AnySpec| {
-            let mut running = self.active.components.iter();
-            match running.find(|old| old.spec.is_same_component(spec)) {
-                Some(old) if !old.lifetime.failed_to_open() => Action::Update(old),
-                Some(old) if old.spec == *spec && !retried.contains(&spec) => Action::Skip(old),
-                old => Action::Build(old),
-            }
+        let running = ComponentsByName::new(&self.active.components);
+        let initial_action = |spec: &AnySpec| match running.find(spec) {
+            Some(old) if !old.lifetime.failed_to_open() => Action::Update(old),
+            Some(old) if old.spec == *spec && !retried.contains(&spec) => Action::Skip(old),
+            old => Action::Build(old),
         };
         let mut actions: Vec<_> = config.components.iter().map(initial_action).collect();
         loop {

@@ -8,6 +8,7 @@ mod direct_routes;
 mod equivalence;
 mod expressions;
 mod flow;
+mod growth;
 mod guarantees;
 mod loading;
 mod nats;

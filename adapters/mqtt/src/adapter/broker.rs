@@ -1,5 +1,6 @@
 //! The adapter for external MQTT brokers. Each has its own [`MqttClient`].
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -11,7 +12,9 @@ use weida_engine::adapter::{
     ProbeResult, ReadAhead, Reload, ReloadPlan, RouteSpec, SinkCaps, SourceCaps, Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
-use weida_engine::{Adapter, Component, ComponentContext, DeliveryClass, RouteId, report};
+use weida_engine::{
+    Adapter, Component, ComponentContext, DeliveryClass, OverlapIndex, RouteId, report,
+};
 use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
@@ -186,7 +189,7 @@ impl Adapter for MqttBroker {
                 }
             }
         }
-        let mut servers = Vec::new();
+        let mut servers = HashSet::new();
         let brokers = specs.iter_mut().flat_map(|spec| &mut spec.instances);
         for broker in brokers.filter(|broker| broker.options.mqtt.client_id.is_none()) {
             let urls = urls(&broker.common);
@@ -334,13 +337,23 @@ fn broker(instance: &Instance<MqttBroker>) -> Broker {
 }
 
 fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
+    let mut writers = OverlapIndex::default();
+    for (index, sink) in spec.sinks.iter().enumerate() {
+        sink.spec.route.index_writes(&mut writers, index);
+    }
+    let reads_sinks = |reader: &RouteSpec| {
+        let route = &reader.route;
+        route.any_writer(&writers, |index| {
+            route.may_read(&spec.sinks[index].spec.route)
+        })
+    };
     let sources = spec.sources.iter().map(|source| BrokerSource {
         route: source.spec.source_route(),
         spills: source.spec.settings.spool.spills
             && spec.settings.store_is_durable
             && source.spec.source_route().delivery() == DeliveryClass::AtLeastOnce,
-        needs_sink_session: needs_sink_session(&source.spec, spec),
-        reads_sinks: reads_sinks(&source.spec, spec),
+        needs_sink_session: needs_sink_session(&source.spec, spec) && reads_sinks(&source.spec),
+        reads_sinks: reads_sinks(&source.spec),
         filters: widest(&filter::parse_all(
             &source.config.topic,
             source.config.shared.as_deref(),
@@ -359,8 +372,8 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
     let mut broker = broker(spec.instance());
     // The bridge bit affects only subscriptions, and withholds the messages of a pipeline.
     let has_pipeline = spec.sources.iter().any(|reader| {
-        let mut writers = spec.sinks.iter();
-        writers.any(|writer| is_pipeline(&writer.spec, &reader.spec))
+        let is_pipeline = |index: usize| is_pipeline(&spec.sinks[index].spec, &reader.spec);
+        reader.spec.route.any_writer(&writers, is_pipeline)
     });
     let bridge = &mut broker.options.mqtt.bridge;
     bridge.get_or_insert(!spec.sources.is_empty() && !has_pipeline);
@@ -372,19 +385,12 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
     }
 }
 
-/// Returns whether `reader` may receive messages of the broker's sinks that only their connection
-/// recognizes. That applies to No Local, to MQTT 3.1.1, which has no properties for loop markers,
+/// Returns whether only the connection of the broker's sinks recognizes their messages, if `reader`
+/// receives any. That applies to No Local, to MQTT 3.1.1, which has no properties for loop markers,
 /// and to the retained values of a two-way bridge.
 fn needs_sink_session(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
     let mqtt = &spec.instance().options.mqtt;
-    (mqtt.version.name_before_5().is_some() || mqtt.no_local || reader.is_two_way)
-        && reads_sinks(reader, spec)
-}
-
-/// Returns whether `reader` may receive messages of the broker's sinks.
-fn reads_sinks(reader: &RouteSpec, spec: &ComponentSpec<MqttBroker>) -> bool {
-    let mut writers = spec.sinks.iter();
-    writers.any(|writer| reader.route.may_read(&writer.spec.route))
+    mqtt.version.name_before_5().is_some() || mqtt.no_local || reader.is_two_way
 }
 
 /// Returns whether `reader` may have to forward what `writer` publishes to the same broker. It does

@@ -18,8 +18,10 @@
 //! reads what a sink publishes, once only the sink's connection can recognize these echoes: it
 //! moves to the main session. MQTT 5 is assumed until the broker accepts an older version.
 
+use std::collections::{BTreeSet, HashMap, HashSet};
+
 use weida_engine::adapter::ComponentError;
-use weida_engine::{GatewayId, RouteId};
+use weida_engine::{GatewayId, OverlapIndex, RouteId};
 
 use crate::broker::store::StoredSession;
 use crate::codec::{ClientId, TopicFilter};
@@ -27,6 +29,7 @@ use crate::config::client::{Broker, BrokerSink, BrokerSource, ClientConfig};
 use crate::config::{VersionChoice, intersects};
 use crate::routes::REPLY_PREFIX;
 use crate::routes::client::{OtherSource, RouteAssignment};
+use crate::routes::topic::index_levels;
 
 /// The index of the session that has all sinks.
 pub(super) const MAIN_SESSION: usize = 0;
@@ -74,6 +77,50 @@ impl SessionReaders {
     const fn add(&mut self, source: &BrokerSource) {
         self.spilling |= source.spills;
         self.other |= !source.spills;
+    }
+}
+
+/// The distinct filters of some subscriptions, each with the sessions that have it.
+#[derive(Default)]
+struct SubscribedFilters<'a> {
+    entries: Vec<(&'a TopicFilter, Vec<usize>)>,
+    positions: HashMap<&'a TopicFilter, usize>,
+    index: OverlapIndex,
+}
+
+impl<'a> SubscribedFilters<'a> {
+    fn insert(&mut self, filter: &'a TopicFilter, session: usize) {
+        let position = *self.positions.entry(filter).or_insert_with(|| {
+            self.index.insert(&index_levels(filter), self.entries.len());
+            self.entries.push((filter, Vec::new()));
+            self.entries.len() - 1
+        });
+        let sessions = &mut self.entries[position].1;
+        if !sessions.contains(&session) {
+            sessions.push(session);
+        }
+    }
+
+    /// Returns the sessions that have `filter`, in the order of insertion.
+    fn sessions(&self, filter: &TopicFilter) -> &[usize] {
+        let position = self.positions.get(filter);
+        position.map_or(&[], |position| &self.entries[*position].1)
+    }
+
+    /// Returns the sessions with a filter that `counts`, and that can match a topic of `filter`.
+    fn overlapping(
+        &self,
+        filter: &TopicFilter,
+        counts: impl Fn(&TopicFilter) -> bool,
+    ) -> BTreeSet<usize> {
+        let mut found = BTreeSet::new();
+        for position in self.index.find(&index_levels(filter)) {
+            let (other, sessions) = &self.entries[position];
+            if counts(other) && intersects(filter.pattern(), other.pattern()) {
+                found.extend(sessions);
+            }
+        }
+        found
     }
 }
 
@@ -168,19 +215,24 @@ impl SessionAssignment {
         routes.resize_with(self.client_ids.len(), RouteAssignment::default);
         routes[MAIN_SESSION].sinks.clone_from(&config.sinks);
         let previous = std::mem::take(&mut self.subscriptions);
-        let is_kept = |old: &RouteSubscription| {
-            let mut sources = config.sources.iter().zip(&owners);
-            sources.any(|(source, owner)| {
-                *owner == old.session && source.filters.contains(&old.filter)
-            })
-        };
-        let removed: Vec<_> = previous.iter().filter(|old| !is_kept(old)).collect();
+        let mut next = HashSet::new();
+        for (source, owner) in config.sources.iter().zip(&owners) {
+            next.extend(source.filters.iter().map(|filter| (*owner, filter)));
+        }
+        let mut removed = SubscribedFilters::default();
+        for old in &previous {
+            if !next.contains(&(old.session, &old.filter)) {
+                removed.insert(&old.filter, old.session);
+            }
+        }
+        let previous: HashSet<_> = previous
+            .iter()
+            .map(|old| (old.session, &old.filter))
+            .collect();
         for (index, (source, &owner)) in config.sources.iter().zip(&owners).enumerate() {
             // For a new filter, any session may have a backlog under a filter that has been removed.
             let is_established = |filter: &TopicFilter| {
-                let mut previous = previous.iter();
-                previous_sessions[index] == Some(owner)
-                    && previous.any(|old| old.session == owner && old.filter == *filter)
+                previous_sessions[index] == Some(owner) && previous.contains(&(owner, filter))
             };
             let mut config = source.clone();
             let established: Vec<_> = (config.filters)
@@ -193,10 +245,8 @@ impl SessionAssignment {
                     continue;
                 }
                 // The route has its own copies for a subscription that existed beside its filter.
-                let has_copies = |filter: &TopicFilter| {
-                    let mut removed = removed.iter().filter(|old| old.session == session);
-                    removed.any(|old| intersects(old.filter.pattern(), filter.pattern()))
-                };
+                let has_copies =
+                    |filter: &TopicFilter| removed.overlapping(filter, |_| true).contains(&session);
                 let moved = established.iter().filter(|filter| !has_copies(filter));
                 routes.other_sources.push(OtherSource {
                     config: config.clone(),
@@ -222,7 +272,8 @@ impl SessionAssignment {
     ) -> Result<Vec<usize>, ComponentError> {
         let sources = &config.sources;
         // All routes of a session move together, because they may share a subscription.
-        let must_move = self.sessions_to_leave(sources, &owners);
+        let must_move = BTreeSet::from_iter(self.sessions_to_leave(sources, &owners));
+        let mut placed = SubscribedFilters::default();
         let mut readers = vec![SessionReaders::default(); self.client_ids.len()];
         readers[MAIN_SESSION].other = config.sinks.iter().any(BrokerSink::awaits_replies);
         for (source, owner) in sources.iter().zip(&mut owners) {
@@ -233,6 +284,9 @@ impl SessionAssignment {
             }
             if let Some(session) = *owner {
                 readers[session].add(source);
+                for filter in &source.filters {
+                    placed.insert(filter, session);
+                }
             }
         }
         let mqtt = config.broker.mqtt();
@@ -245,14 +299,10 @@ impl SessionAssignment {
         unplaced.sort_by_key(|index| sources[*index].spills);
         for index in unplaced {
             let source = &sources[index];
-            let placed = || {
-                let pairs = sources.iter().zip(&owners);
-                pairs.filter_map(|(other, owner)| owner.map(|session| (other, session)))
-            };
-            let overlapping: Vec<_> = placed()
-                .filter(|&(other, _)| overlap(source, other))
-                .map(|(_, session)| session)
-                .collect();
+            // A message can match two different subscriptions there.
+            let overlapping = (source.filters.iter())
+                .flat_map(|filter| placed.overlapping(filter, |other| other != filter));
+            let overlapping = Vec::from_iter(overlapping);
             let usable = if self.allows_added { readers.len() } else { 1 };
             let find = |wanted: SessionReaders, avoided: &[usize]| {
                 (0..usable)
@@ -261,8 +311,9 @@ impl SessionAssignment {
             let kind = SessionReaders::of(source);
             let empty = find(SessionReaders::default(), &[]);
             let alike = find(kind, &[]);
-            let twin = placed().find(|&(other, _)| share(source, other));
-            let fitting = if let Some((_, session)) = twin {
+            let mut shared = source.filters.iter().filter(|filter| filter.is_shared());
+            let twin = shared.find_map(|filter| placed.sessions(filter).first().copied());
+            let fitting = if let Some(session) = twin {
                 Some(session)
             } else if source.spills {
                 empty
@@ -281,6 +332,9 @@ impl SessionAssignment {
                 None => alike.unwrap_or(MAIN_SESSION),
             };
             readers[session].add(source);
+            for filter in &source.filters {
+                placed.insert(filter, session);
+            }
             owners[index] = Some(session);
         }
         Ok(owners.into_iter().flatten().collect())
@@ -288,13 +342,10 @@ impl SessionAssignment {
 
     /// Returns the session in which each source subscribed before, possibly with other filters.
     fn previous_sessions(&self, sources: &[BrokerSource]) -> Vec<Option<usize>> {
-        let previous_session = |source: &BrokerSource| {
-            let own = self
-                .subscriptions
-                .iter()
-                .find(|old| old.route == source.route.id)?;
-            Some(own.session)
-        };
+        // The first subscription of a route counts.
+        let subscriptions = self.subscriptions.iter().rev();
+        let sessions: HashMap<_, _> = subscriptions.map(|old| (&old.route, old.session)).collect();
+        let previous_session = |source: &BrokerSource| sessions.get(&source.route.id).copied();
         sources.iter().map(previous_session).collect()
     }
 
@@ -309,20 +360,6 @@ impl SessionAssignment {
             number += 1;
         }
     }
-}
-
-/// Returns whether a message can match two different subscriptions of these routes.
-fn overlap(first: &BrokerSource, second: &BrokerSource) -> bool {
-    first.filters.iter().any(|filter| {
-        let mut others = second.filters.iter();
-        others.any(|other| other != filter && intersects(filter.pattern(), other.pattern()))
-    })
-}
-
-/// Returns whether these routes have the same shared subscription.
-fn share(first: &BrokerSource, second: &BrokerSource) -> bool {
-    let mut shared = first.filters.iter().filter(|filter| filter.is_shared());
-    shared.any(|filter| second.filters.contains(filter))
 }
 
 /// Returns the client ID from which that of an added session was derived.

@@ -4,6 +4,7 @@
 //! once after the routes were edited, every filter records its *generation* (the order in which
 //! filters were added) and the removed subscriptions that it has *outlived*.
 
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
 use super::subscriptions::Replacement;
@@ -109,11 +110,14 @@ impl SessionFilters {
         removed.map(|entry| entry.filter.clone()).collect()
     }
 
-    /// Returns the identifiers of the removed subscriptions that coexisted with `filter`. The
-    /// broker queued separate copies for `filter` of the messages that matched both.
-    pub(super) fn outlived(&self, filter: &TopicFilter) -> &[u32] {
-        let entry = self.filters.iter().find(|entry| entry.filter == *filter);
-        entry.map_or(&[], |entry| &entry.outlived)
+    /// Returns the [generation](Self::generation) of each filter, and the identifiers of the removed
+    /// subscriptions that coexisted with it. The broker queued separate copies for the filter of the
+    /// messages that matched both.
+    pub(super) fn history(&self) -> HashMap<&TopicFilter, (Option<u32>, &[u32])> {
+        let entries = self.filters.iter();
+        entries
+            .map(|entry| (&entry.filter, (entry.generation, &entry.outlived[..])))
+            .collect()
     }
 
     /// Returns the generation of a filter. For every queued message that matches two filters, the
@@ -139,7 +143,7 @@ impl SessionFilters {
         }
     }
 
-    /// Records the filters that a new connection subscribes to.
+    /// Records the distinct filters that a new connection subscribes to.
     pub(super) fn update(
         &mut self,
         configured: &[&TopicFilter],
@@ -157,8 +161,9 @@ impl SessionFilters {
         // Removals are written first. After a crash, a filter that replaced another must not appear
         // to have coexisted with it.
         let mut removed = Vec::new();
+        let wanted: HashSet<_> = configured.iter().copied().collect();
         for entry in &mut self.filters {
-            if !entry.removed && !configured.contains(&&entry.filter) {
+            if !entry.removed && !wanted.contains(&entry.filter) {
                 entry.removed = true;
                 entry.outlived = Vec::new();
                 removed.push(subscription_id(&entry.filter).get());
@@ -167,9 +172,10 @@ impl SessionFilters {
         }
         let newest = self.filters.iter().map(|entry| entry.generation).max();
         let generation = newest.map(|newest| newest.map_or(1, |newest| newest + 1));
+        let known = self.filters.iter().map(|entry| entry.filter.clone());
+        let positions: HashMap<TopicFilter, usize> = known.zip(0..).collect();
         for &filter in configured {
-            let mut entries = self.filters.iter_mut();
-            let Some(entry) = entries.find(|entry| entry.filter == *filter) else {
+            let Some(entry) = positions.get(filter).map(|at| &mut self.filters[*at]) else {
                 let entry = SessionFilter {
                     generation,
                     ..SessionFilter::new(filter.clone(), no_local)
@@ -185,7 +191,9 @@ impl SessionFilters {
             if std::mem::take(&mut entry.removed) {
                 entry.generation = generation;
             } else {
-                entry.outlived.extend(&removed);
+                entry
+                    .outlived
+                    .extend(&removed[removed.len().saturating_sub(MAX_OUTLIVED)..]);
                 let excess = entry.outlived.len().saturating_sub(MAX_OUTLIVED);
                 entry.outlived.drain(..excess);
             }
@@ -210,8 +218,9 @@ impl SessionFilters {
         if !self.filters.is_empty() {
             return;
         }
+        let mut seen = HashSet::new();
         for filter in filters {
-            if !self.current().any(|known| known == filter) {
+            if seen.insert(filter) {
                 self.filters.push(SessionFilter::new(filter.clone(), false));
             }
         }

@@ -1,7 +1,7 @@
 //! Applies a new configuration to a running broker client. A `BrokerConnection` reconnects only if
 //! its settings or subscriptions change, and then keeps its session and unfinished exchanges.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -56,6 +56,7 @@ impl Update {
                     .collect(),
             })
             .collect();
+        let unchanged = Arc::new(unchanged.iter().cloned().collect::<HashSet<_>>());
         let mut updates = Vec::new();
         for (number, mut routes) in sessions.into_iter().enumerate() {
             let mut broker = config.broker.clone();
@@ -83,7 +84,7 @@ impl Update {
                 && !(routes.other_sources.iter()).any(|other| keeps_all(&other.config))
                 && (routes.sinks.iter())
                     .all(|sink| sink.route.is_request || sink.to.qos.get() == 0);
-            routes.unchanged = unchanged.to_vec();
+            routes.unchanged = Arc::clone(&unchanged);
             let (endpoints, subscriptions) =
                 BrokerEndpoints::new(cx, &broker, metrics, number, routes)?;
             updates.push(Self {

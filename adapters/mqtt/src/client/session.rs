@@ -1,6 +1,6 @@
 //! Client session state that survives reconnects and, with a store, restarts.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -397,8 +397,9 @@ impl ClientSession {
         let configured: Vec<_> = self.subscriptions.filters().collect();
         if session_present && self.is_inherited.is_none() {
             let elsewhere = self.endpoints.sources.filters_elsewhere();
+            let own: HashSet<_> = configured.iter().copied().collect();
             self.filters
-                .assume_if_unknown(elsewhere.filter(|filter| !configured.contains(filter)));
+                .assume_if_unknown(elsewhere.filter(|filter| !own.contains(filter)));
         }
         self.is_inherited.get_or_insert(session_present);
         if !session_present {
@@ -414,19 +415,17 @@ impl ClientSession {
 
     /// Records which routes read each filter.
     pub(super) fn update_readers(&mut self) {
+        let readers = self.endpoints.sources.readers();
         self.filters
-            .set_readers(|filter| self.endpoints.sources.readers(filter));
+            .set_readers(|filter| readers.get(filter).cloned().unwrap_or_default());
         self.update_filter_history();
     }
 
     /// Passes the generations of the filters to the routes.
     pub(super) fn update_filter_history(&mut self) {
-        self.endpoints.sources.set_history(|filter| {
-            (
-                self.filters.generation(filter),
-                self.filters.outlived(filter),
-            )
-        });
+        let history = self.filters.history();
+        let sources = &mut self.endpoints.sources;
+        sources.set_history(|filter| history.get(filter).copied().unwrap_or_default());
     }
 
     /// Requeues the messages that the broker rejected temporarily.

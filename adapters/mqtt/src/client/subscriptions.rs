@@ -5,12 +5,13 @@
 //! matched, whether the broker sends one copy for overlapping filters or one for each. Without
 //! identifiers, a filter that a wider one covers is not subscribed separately.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
+use weida_engine::OverlapIndex;
 
 use crate::codec::{
     Packet, PacketId, QoS, ReasonCode, RetainHandling, Suback, Subscribe, SubscribeFilters,
@@ -21,6 +22,7 @@ use crate::remedy;
 use crate::routes::client::{
     SubscriptionFailure, SubscriptionSpec, SubscriptionStatus, subscription_id,
 };
+use crate::routes::topic::index_levels;
 use crate::state::{NegotiatedParams, request_id};
 
 /// Maximum number of filters in one packet. AWS IoT Core closes the connection over more.
@@ -52,9 +54,12 @@ impl Subscriptions {
     /// Merges equal filters into one subscription at their highest QoS.
     pub(crate) fn new(specs: impl IntoIterator<Item = SubscriptionSpec>) -> Self {
         let mut entries: Vec<SubscriptionEntry> = Vec::new();
+        let mut positions = HashMap::new();
         for (source, spec) in specs.into_iter().enumerate() {
-            let mut existing = entries.iter_mut();
-            match existing.find(|entry| entry.spec.filter == spec.filter) {
+            let position = *positions
+                .entry(spec.filter.clone())
+                .or_insert(entries.len());
+            match entries.get_mut(position) {
                 Some(entry) => {
                     entry.spec.qos = entry.spec.qos.max(spec.qos);
                     entry.sources.push(source);
@@ -71,12 +76,41 @@ impl Subscriptions {
 
     /// Returns whether both have the same filters at the same QoS, in any order.
     pub(super) fn has_same_specs(&self, other: &Self) -> bool {
-        let is_in_other = |entry: &SubscriptionEntry| other.position(&entry.spec).is_some();
+        let positions = other.positions();
+        let is_in_other = |entry: &SubscriptionEntry| {
+            let position = positions.get(&entry.spec.filter);
+            position.is_some_and(|at| other.entries[*at].spec == entry.spec)
+        };
         self.entries.len() == other.entries.len() && self.entries.iter().all(is_in_other)
     }
 
-    fn position(&self, spec: &SubscriptionSpec) -> Option<usize> {
-        self.entries.iter().position(|entry| entry.spec == *spec)
+    fn positions(&self) -> HashMap<&TopicFilter, usize> {
+        self.filters().zip(0..).collect()
+    }
+
+    /// Returns for each entry the index of the widest eligible, non-shared filter that contains its
+    /// own, or else its own index.
+    fn widest_covers(&self, is_eligible: impl Fn(usize) -> bool) -> Vec<usize> {
+        let filter = |index: usize| &self.entries[index].spec.filter;
+        let all = 0..self.entries.len();
+        let mut covers = OverlapIndex::default();
+        for index in all.clone() {
+            if is_eligible(index) && !filter(index).is_shared() {
+                covers.insert(&index_levels(filter(index)), index);
+            }
+        }
+        let widest = |index: usize| {
+            let mut best = index;
+            if !filter(index).is_shared() {
+                for other in covers.find(&index_levels(filter(index))) {
+                    if filter(other).contains(filter(best)) {
+                        best = other;
+                    }
+                }
+            }
+            best
+        };
+        all.map(widest).collect()
     }
 
     /// Returns the distinct filters.
@@ -104,12 +138,16 @@ pub(super) struct BrokerSubscriber {
     /// For each entry, the index of the entry whose subscription covers it. This is its own index
     /// unless a wider filter contains it.
     covered_by: Vec<usize>,
+    /// For each entry, the highest QoS of the entries that its subscription covers.
+    served_qos: Vec<QoS>,
     statuses: Vec<SubscriptionStatus>,
     /// For each entry, whether the broker is asked for its retained set.
     wants_retained: Vec<bool>,
     backlog: VecDeque<Request>,
     requests: Vec<(PacketId, Request)>,
     request_count: u32,
+    /// Whether a filter has ever been refused on this connection.
+    has_refused: bool,
     retry_at: Option<Instant>,
     /// The filters that are [ended](Self::end), although routes read them.
     ended: Vec<TopicFilter>,
@@ -150,19 +188,16 @@ impl BrokerSubscriber {
         granted: NegotiatedParams,
     ) -> Self {
         let count = subscriptions.entries.len();
-        let covered_by = (0..count)
-            .map(|index| {
-                if granted.subscription_ids {
-                    index
-                } else {
-                    widest_cover(&subscriptions.entries, index, |_| true)
-                }
-            })
-            .collect();
+        let covered_by = if granted.subscription_ids {
+            Vec::from_iter(0..count)
+        } else {
+            subscriptions.widest_covers(|_| true)
+        };
         // MQTT 3.1.1 cannot subscribe without getting the retained set.
         let wants_all = !granted.session_present || options.retain_sync || !granted.version.is_v5();
         Self {
             wants_retained: vec![wants_all; count],
+            served_qos: served_qos(&subscriptions, &covered_by),
             subscriptions,
             options,
             granted,
@@ -171,6 +206,7 @@ impl BrokerSubscriber {
             backlog: VecDeque::new(),
             requests: Vec::new(),
             request_count: 0,
+            has_refused: false,
             retry_at: None,
             ended: Vec::new(),
         }
@@ -179,8 +215,9 @@ impl BrokerSubscriber {
     /// Continues with `next`, which has [the same filters](Subscriptions::has_same_specs) for other
     /// sources. Returns it in the order in which the requests and statuses refer to its entries.
     pub(super) fn reload(&mut self, mut next: Subscriptions) -> Arc<Subscriptions> {
+        let positions = self.subscriptions.positions();
         next.entries
-            .sort_by_cached_key(|entry| self.subscriptions.position(&entry.spec));
+            .sort_by_cached_key(|entry| positions.get(&entry.spec.filter).copied());
         self.subscriptions = Arc::new(next);
         Arc::clone(&self.subscriptions)
     }
@@ -194,7 +231,10 @@ impl BrokerSubscriber {
                 continue;
             }
             match self.unsupported_reason(index) {
-                Some(reason) => self.statuses[index] = SubscriptionStatus::Refused(reason),
+                Some(reason) => {
+                    self.has_refused = true;
+                    self.statuses[index] = SubscriptionStatus::Refused(reason);
+                }
                 None => to_subscribe.push(index),
             }
         }
@@ -323,12 +363,7 @@ impl BrokerSubscriber {
 
     /// Returns the highest QoS of an entry and of the entries that it covers.
     fn qos(&self, index: usize) -> QoS {
-        let served = self.covered_by.iter().zip(&self.subscriptions.entries);
-        served
-            .filter(|(cover, _)| **cover == index)
-            .map(|(_, entry)| entry.spec.qos)
-            .max()
-            .unwrap_or_default()
+        self.served_qos[index]
     }
 
     fn queue_subscribe(&mut self, entries: &[usize]) {
@@ -460,11 +495,13 @@ impl BrokerSubscriber {
                 None => SubscriptionStatus::Refused(rejection(*code)),
             };
             if matches!(self.statuses[*index], SubscriptionStatus::Refused(_)) {
+                self.has_refused = true;
                 self.retry_at.get_or_insert(now + RETRY_DELAY);
             }
         }
         self.queue_unsubscribe(&too_low);
-        if !self.granted.subscription_ids {
+        // The coverage changes only with the refused filters.
+        if !self.granted.subscription_ids && self.has_refused {
             self.update_coverage();
         }
         Ok(())
@@ -496,9 +533,7 @@ impl BrokerSubscriber {
     fn update_coverage(&mut self) {
         let entries = &self.subscriptions.entries;
         let refused = |index: usize| matches!(self.statuses[index], SubscriptionStatus::Refused(_));
-        let covered_by: Vec<_> = (0..entries.len())
-            .map(|index| widest_cover(entries, index, |cover| !refused(cover)))
-            .collect();
+        let covered_by = self.subscriptions.widest_covers(|cover| !refused(cover));
         let mut to_subscribe = Vec::new();
         let mut to_unsubscribe = Vec::new();
         for (index, cover) in covered_by.iter().enumerate() {
@@ -511,6 +546,7 @@ impl BrokerSubscriber {
                 to_unsubscribe.push(entries[index].spec.filter.clone());
             }
         }
+        self.served_qos = served_qos(&self.subscriptions, &covered_by);
         self.covered_by = covered_by;
         for index in &to_subscribe {
             self.statuses[*index] = SubscriptionStatus::Pending;
@@ -584,26 +620,12 @@ impl BrokerSubscriber {
     }
 }
 
-/// Returns the index of the widest eligible, non-shared filter that contains the given one, or else
-/// the given index.
-fn widest_cover(
-    entries: &[SubscriptionEntry],
-    index: usize,
-    is_eligible: impl Fn(usize) -> bool,
-) -> usize {
-    let target = &entries[index].spec.filter;
-    if target.is_shared() {
-        return index;
+fn served_qos(subscriptions: &Subscriptions, covered_by: &[usize]) -> Vec<QoS> {
+    let mut served = vec![QoS::default(); covered_by.len()];
+    for (entry, cover) in subscriptions.entries.iter().zip(covered_by) {
+        served[*cover] = served[*cover].max(entry.spec.qos);
     }
-    let mut best = index;
-    for (other, entry) in entries.iter().enumerate() {
-        let filter = &entry.spec.filter;
-        if is_eligible(other) && !filter.is_shared() && filter.contains(&entries[best].spec.filter)
-        {
-            best = other;
-        }
-    }
-    best
+    served
 }
 
 const fn rejection(code: ReasonCode) -> SubscriptionFailure {

@@ -16,6 +16,7 @@ mod sink;
 mod source;
 mod subscription;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::task::Context;
 
@@ -54,7 +55,7 @@ pub(crate) struct RouteAssignment {
     /// Whether `sources` have a filter that is new to this connection's session.
     pub(crate) has_new_filters: bool,
     /// The routes that a reload left unchanged. They keep their existing source and sink handles.
-    pub(crate) unchanged: Vec<RouteId>,
+    pub(crate) unchanged: Arc<HashSet<RouteId>>,
 }
 
 /// A source that is assigned to another connection to the same broker.
@@ -73,7 +74,7 @@ pub(crate) struct BrokerEndpoints {
     pub(crate) sinks: BrokerSinks,
     pub(crate) requests: BrokerRequests,
     replies_subscription: Option<SubscriptionId>,
-    unchanged: Vec<RouteId>,
+    unchanged: Arc<HashSet<RouteId>>,
     may_lower_qos: bool,
     metrics: Arc<BrokerMetrics>,
 }

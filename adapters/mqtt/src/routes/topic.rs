@@ -3,7 +3,7 @@
 use weida_engine::message::reserved::{HeaderDirection, is_reserved};
 use weida_engine::{ReservedNames, Topic, TopicSyntax};
 
-use crate::codec::TopicName;
+use crate::codec::{TopicFilter, TopicName};
 
 /// MQTT topic names: levels at `/`, wildcards `+` and final `#`, never empty.
 ///
@@ -16,6 +16,13 @@ use crate::codec::TopicName;
 /// # Ok::<(), weida_engine::NameError>(())
 /// ```
 pub const MQTT: TopicSyntax = weida_engine::message::names::syntax::MQTT;
+
+/// Returns the levels of `filter` for an [`OverlapIndex`](weida_engine::OverlapIndex), without the
+/// name of a shared subscription.
+pub(crate) fn index_levels(filter: &TopicFilter) -> Vec<Option<&str>> {
+    let text = filter.as_str();
+    MQTT.filter_levels(&text[text.len() - filter.pattern().len()..])
+}
 
 /// Topics that a route publishes to only if its topic template contains them literally: the
 /// server's `$` topics (MQTT 5.0 §4.7.2), and the response topics of gateways at a broker.

@@ -83,8 +83,8 @@ pub use message::header_names::HeaderNames;
 pub use message::headers::{HeaderType, Headers, HeadersError};
 pub use message::id::MessageId;
 pub use message::names::{
-    Captures, NameError, ReservedNameError, ReservedNames, Template, TemplateError, TopicSyntax,
-    WEIDA,
+    Captures, NameError, OverlapIndex, ReservedNameError, ReservedNames, Template, TemplateError,
+    TopicSyntax, WEIDA,
 };
 pub use message::outcome::replies::{MoreReplies, ReplyQueues, ReplySender, ReplyStream};
 pub use message::outcome::request_failure::RequestFailure;

@@ -5,7 +5,7 @@
 
 mod supervisor;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,12 +133,14 @@ impl<A: Adapter> RouteConnections<A> {
     ) -> Result<Update, ComponentError> {
         let mut added = Vec::new();
         let mut part = spec.clone();
+        let sources = positions(&spec.sources);
+        let sinks = positions(&spec.sinks);
         for group in self.groups(spec) {
             if kept.contains(&group) {
                 continue;
             }
-            part.sources = select_ends(&spec.sources, &group.sources);
-            part.sinks = select_ends(&spec.sinks, &group.sinks);
+            part.sources = select_ends(&spec.sources, &sources, &group.sources);
+            part.sinks = select_ends(&spec.sinks, &sinks, &group.sinks);
             let route = match (&part.sources[..], &part.sinks[..]) {
                 ([source], []) => Some(source.spec.route.name.clone()),
                 ([], [sink]) => Some(sink.spec.route.name.clone()),
@@ -158,11 +160,18 @@ impl<A: Adapter> RouteConnections<A> {
     }
 }
 
-fn select_ends<T: Clone>(ends: &[RouteEndSpec<T>], routes: &[RouteId]) -> Vec<RouteEndSpec<T>> {
-    let selected = ends
-        .iter()
-        .filter(|end| routes.contains(&end.spec.route.id));
-    selected.cloned().collect()
+fn positions<T>(ends: &[RouteEndSpec<T>]) -> HashMap<&RouteId, usize> {
+    ends.iter().map(|end| &end.spec.route.id).zip(0..).collect()
+}
+
+/// Returns the `ends` of these `routes`, in the order of `ends`.
+fn select_ends<T: Clone>(
+    ends: &[RouteEndSpec<T>],
+    positions: &HashMap<&RouteId, usize>,
+    routes: &[RouteId],
+) -> Vec<RouteEndSpec<T>> {
+    let selected = BTreeSet::from_iter(routes.iter().filter_map(|route| positions.get(route)));
+    selected.into_iter().map(|at| ends[*at].clone()).collect()
 }
 
 /// Returns the routes whose end is new or different.

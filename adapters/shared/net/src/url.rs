@@ -60,7 +60,7 @@ pub struct WebSocketSyntax {
 }
 
 /// The upgrade request for a `ws://` or `wss://` URL.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub struct WebSocketTarget {
     /// The path and the query, as written. The query may contain a token, so it is never displayed.
     pub(crate) resource: Box<str>,
@@ -90,7 +90,7 @@ impl fmt::Debug for WebSocketTarget {
 }
 
 /// The address of a broker. It never contains a login, so it is safe to log.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct BrokerUrl {
     /// The scheme, without `://`.
     pub scheme: &'static str,

@@ -59,7 +59,7 @@ impl Paths {
     ///
     /// The removed writers of a path that is no longer published keep its last readers. Without
     /// readers they would filter out their backlog while they drain.
-    pub(super) fn retain(&mut self, published: &[String], unchanged: &HashSet<RouteId>) {
+    pub(super) fn retain(&mut self, published: &HashSet<&String>, unchanged: &HashSet<RouteId>) {
         self.published.retain(|path, _| published.contains(path));
         self.readers
             .retain(|reader| unchanged.contains(reader.route.id()));
@@ -85,9 +85,15 @@ impl Paths {
     /// Shows the new readers to the writers. Call this when the routes are active: before that, a
     /// reader would take messages without its `when` and its other expressions.
     pub(super) fn commit(&self) {
+        let mut by_path = HashMap::<_, Readers>::new();
+        for reader in &self.readers {
+            by_path
+                .entry(&reader.path)
+                .or_default()
+                .push(Arc::clone(reader));
+        }
         for (path, readers) in &self.published {
-            let of_path = self.readers.iter().filter(|reader| reader.path == *path);
-            readers.send_replace(of_path.cloned().collect());
+            readers.send_replace(by_path.remove(path).unwrap_or_default());
         }
     }
 

@@ -40,7 +40,7 @@ use self::room::QueueMemory;
 use self::sink::QueueSink;
 use self::stalled::SiteQueue;
 use self::store::GatewayStore;
-use crate::config::{SinkConfig, SinkPattern, WeidaConfig, is_inlet};
+use crate::config::{SinkConfig, SinkPattern, WeidaConfig, inlets};
 use crate::listener::Listener;
 use crate::mqtt_filter;
 use crate::peer_path;
@@ -291,6 +291,7 @@ impl QueueChanges {
         let mut queues = BTreeMap::new();
         let mut sinks = Vec::new();
         let mut routes = HashSet::new();
+        let inlets = inlets(spec);
         for sink in spec.sinks.iter().filter(|sink| sink.config.is_queue()) {
             let route = &WeidaRoute::new(&sink.spec, cx)?;
             // The two patterns interpret stored messages differently, so they never share a spool.
@@ -299,7 +300,7 @@ impl QueueChanges {
             } else {
                 (QueueKind::Shared, "queue")
             };
-            let is_inlet = is_inlet(spec, route.id());
+            let is_inlet = inlets.contains(route.id());
             let paths = peer_path::expand(&sink.config.weida, &spec.settings.peers);
             let siblings = paths.len() as u64;
             for (path, site) in paths {

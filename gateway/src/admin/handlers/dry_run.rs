@@ -20,7 +20,7 @@ use crate::admin::MAX_BODY;
 use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
 use crate::route::destination::{Destination, NoOutput};
-use crate::route::rules::RouteRules;
+use crate::route::rules::{Neighbors, RouteRules};
 use crate::route::tap::MessageSample;
 
 /// Maximum payload size of a test message.
@@ -272,8 +272,15 @@ impl TestMessage {
                 address: None,
             })
         });
+        // A test message has no loop-detection headers, so other routes matter only at a path.
+        let all = if config.sink.own_path.is_some() {
+            all
+        } else {
+            &[]
+        };
         let run = DryRun {
             all,
+            neighbors: Neighbors::new(all, GatewayId([0; 8])),
             now,
             is_exact: self.is_exact,
             readers_left: Cell::new(MAX_READERS),
@@ -285,6 +292,7 @@ impl TestMessage {
 /// The way of one test message through the routes.
 struct DryRun<'a> {
     all: &'a [RouteConfig],
+    neighbors: Neighbors<'a>,
     now: Instant,
     is_exact: bool,
     readers_left: Cell<usize>,
@@ -339,10 +347,7 @@ impl DryRun<'_> {
             });
         }
         let destination = Destination::new(config);
-        // A test message has no loop-detection headers, so other routes matter only at a path.
-        let is_at_path = paths > 0 || config.sink.own_path.is_some();
-        let others = if is_at_path { self.all } else { &[] };
-        let rules = RouteRules::new(config, others, GatewayId([0; 8]), Arc::default());
+        let rules = RouteRules::among(config, &self.neighbors, Arc::default());
         let apply = |mut envelope: Envelope| -> Result<TestResult, Problem> {
             let mut steps = Vec::new();
             let mut result = match rules.apply_recorded(&mut envelope, self.now, Some(&mut steps)) {

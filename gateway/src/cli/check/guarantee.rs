@@ -1,6 +1,6 @@
 //! Formats what `check` prints for each route: its guarantee, and where its messages wait.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use weida_engine::adapter::{Flow, OwnPath, RouteSpec, SinkOrder};
@@ -9,14 +9,40 @@ use weida_engine::{AckOn, DeliveryClass};
 
 use crate::config::{Config, StoreEngine, StoreSettings};
 use crate::monitor::approximate_size;
-use crate::plan::{REPLY_SUFFIX, RouteConfig};
+use crate::plan::{OuterGuarantees, REPLY_SUFFIX, ReaderClass, RouteConfig};
 use crate::storage::log::spool_capacity;
+
+/// Returns the [description](describe) of each route.
+pub(in crate::cli) fn describe_routes(config: &Config) -> Vec<String> {
+    let outer = OuterGuarantees::new(&config.routes);
+    let has_weida_listener =
+        (config.listeners()).any(|listener| listener.adapter.end_key.is_some());
+    let mut known = HashMap::new();
+    let description = |route: &RouteConfig| {
+        let class = outer.class(route);
+        let lines = known
+            .entry(class)
+            .or_insert_with(|| through_path(route, class, &outer));
+        describe(
+            route,
+            lines,
+            may_reach_peers(route, has_weida_listener),
+            &config.store,
+        )
+    };
+    config.routes.iter().map(description).collect()
+}
 
 /// Describes a route's guarantee and, on a last line, what an outage of its destination does. For a
 /// route that reads a path, the lines between have the guarantees from the outer sources.
-pub(in crate::cli) fn describe(route: &RouteConfig, config: &Config) -> String {
-    let mut lines = vec![guarantee(route, may_reach_peers(route, config))];
-    lines.extend(through_path(route, &config.routes));
+fn describe(
+    route: &RouteConfig,
+    through_path: &[String],
+    may_reach_peers: bool,
+    store: &StoreSettings,
+) -> String {
+    let mut lines = vec![guarantee(route, may_reach_peers)];
+    lines.extend_from_slice(through_path);
     if route.settings.forwards_replies {
         let name = &route.route.name;
         lines.push(format!(
@@ -29,20 +55,21 @@ pub(in crate::cli) fn describe(route: &RouteConfig, config: &Config) -> String {
             "no call starts while {window} replies are undelivered"
         ));
     }
-    lines.push(format!(
-        "during an outage, {}",
-        outage(route, &config.store)
-    ));
+    lines.push(format!("during an outage, {}", outage(route, store)));
     lines.join("\n  ")
 }
 
 /// Returns one line for each guarantee that `reader` gives to the messages of some outer sources.
-fn through_path(reader: &RouteConfig, all: &[RouteConfig]) -> Vec<String> {
+fn through_path(
+    reader: &RouteConfig,
+    class: ReaderClass,
+    outer: &OuterGuarantees<'_>,
+) -> Vec<String> {
     let Some(path) = reader.source.own_path.and(reader.source.address.as_ref()) else {
         return Vec::new();
     };
     let mut sources = BTreeMap::<String, BTreeSet<String>>::new();
-    for (entry, limit) in reader.outer_guarantees(all) {
+    for (entry, limit) in outer.of(class) {
         let delivery = match (limit, entry.source.origin.acks.reason()) {
             (Some(reason), _) => format!("at-most-once ({reason})"),
             (None, Some(reason)) => format!("at-least-once after a message has arrived ({reason})"),
@@ -146,10 +173,9 @@ fn is_in_memory(path: &Path) -> bool {
 }
 
 /// Returns whether the destination is a weida peer, or a path that a weida listener serves.
-fn may_reach_peers(route: &RouteConfig, config: &Config) -> bool {
+fn may_reach_peers(route: &RouteConfig, has_weida_listener: bool) -> bool {
     let is_path = (route.weida_address.iter()).any(|address| address.starts_with('/'));
-    let mut listeners = config.listeners();
-    route.is_to_peer() && (!is_path || listeners.any(|listener| listener.adapter.end_key.is_some()))
+    route.is_to_peer() && (!is_path || has_weida_listener)
 }
 
 /// Describes the delivery guarantee and the ordering of a route.

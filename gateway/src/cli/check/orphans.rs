@@ -1,5 +1,6 @@
 //! Reports the state of a running gateway that a configuration would leave without a route.
 
+use std::collections::HashSet;
 use std::os::unix::net::UnixStream;
 
 use serde_json::Value;
@@ -29,12 +30,13 @@ pub(super) fn print(client: &AdminClient, config: &Config) {
         terminal::note("cannot tell whether state would be left without a route");
         return;
     };
+    let routes = config.routes.iter().chain(&config.disabled_routes);
+    let ids: HashSet<&str> = routes.map(|config| config.route.id.as_str()).collect();
     for item in items {
         let Ok(state) = serde_json::from_value::<OwnedState>(item) else {
             continue;
         };
-        let mut routes = config.routes.iter().chain(&config.disabled_routes);
-        if state.is_queue() || routes.any(|config| config.route.id.as_str() == state.route) {
+        if state.is_queue() || ids.contains(state.route.as_str()) {
             continue;
         }
         let mut line = format!(

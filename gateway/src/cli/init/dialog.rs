@@ -225,8 +225,8 @@ impl<'a> Dialog<'a> {
             .iter()
             .map(|warning| warning.message.clone())
             .collect();
-        if let Some(route) = config.routes.last() {
-            terminal::note(guarantee::describe(route, &config));
+        if let Some(description) = guarantee::describe_routes(&config).pop() {
+            terminal::note(description);
         }
         Ok(true)
     }

@@ -1,5 +1,8 @@
 //! The checks of a listener that apply to every protocol: TLS, authentication and addresses.
 
+use std::collections::HashMap;
+use std::path::PathBuf;
+
 use serde_json::json;
 use weida_engine::access::auth::PrincipalKind;
 use weida_engine::adapter::AnyInstance;
@@ -125,13 +128,42 @@ fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &m
     }
 }
 
+/// The listeners so far, as indices into all instances, by the ports and paths that they bind.
+#[derive(Debug, Default)]
+pub(super) struct BoundAddresses(HashMap<PortOrPath, Vec<usize>>);
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum PortOrPath {
+    Port(u16),
+    Path(PathBuf),
+}
+
+impl BoundAddresses {
+    pub(super) fn insert(&mut self, listener: &AnyInstance, index: usize) {
+        for key in ports_and_paths(listener) {
+            self.0.entry(key).or_default().push(index);
+        }
+    }
+}
+
+fn ports_and_paths(listener: &AnyInstance) -> impl Iterator<Item = PortOrPath> {
+    let addresses = listener.caps.addresses.iter();
+    addresses.filter_map(|address| match address {
+        Bind::Ip(address) if address.port() == 0 => None,
+        Bind::Ip(address) => Some(PortOrPath::Port(address.port())),
+        Bind::Unix(path) => Some(PortOrPath::Path(path.clone())),
+    })
+}
+
 /// Reports an address that an earlier listener also binds.
 pub(super) fn check_addresses(
     listener: &AnyInstance,
     earlier: &[AnyInstance],
+    bound: &BoundAddresses,
     out: &mut Diagnostics,
 ) {
-    for other in earlier {
+    let others = ports_and_paths(listener).filter_map(|key| bound.0.get(&key));
+    for other in others.flatten().map(|index| &earlier[*index]) {
         let taken = &other.caps.addresses;
         let is_taken =
             |address: &&Bind| taken.iter().any(|taken| addresses_overlap(address, taken));

@@ -27,18 +27,25 @@
 //! A message that an operator moves back into a queue or stream cannot be told from a loop. So a
 //! second pass from there is dead-lettered, unless a two-way bridge explains it.
 
-use std::sync::Arc;
+mod index;
+mod mesh;
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
-use weida_engine::adapter::{Flow, LoopKind, Place, RouteStats, Subscriptions};
+use weida_engine::adapter::{AnyEnd, Flow, GraphNode, LoopKind, Place, RouteStats, Subscriptions};
 use weida_engine::{
-    DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, Resent, ReservedNames, Route,
-    RouteId, SourceKind, Topic, TopicMapping, TopicSyntax, Via,
+    DropCause, Envelope, GatewayId, Outcome, Reason, Resent, ReservedNames, Route, RouteId,
+    SourceKind, Topic, Via,
 };
 
+pub(super) use self::index::LoopIndex;
+use self::mesh::MeshFeeder;
 use super::place::{EndPlaces, PlaceMark, name_hash};
 use super::second_pass::SecondPassLog;
-use crate::plan::{RouteConfig, graph};
+use crate::plan::RouteConfig;
 
 /// The bits of a mark that hold the origin hash.
 const ORIGIN_MASK: u64 = 0x00ff_ffff;
@@ -54,7 +61,7 @@ const fn is_hop_only(mark: GatewayId) -> bool {
 }
 
 /// The part of a mark that identifies a route of a gateway.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct RouteMark(u64);
 
 impl RouteMark {
@@ -62,6 +69,11 @@ impl RouteMark {
         let digest = Sha256::new_with_prefix(gateway.0).chain_update(route.as_str());
         let [a, b, c, d, e, ..]: [u8; 32] = digest.finalize().into();
         Self(u64::from_be_bytes([a, b, c, d, e, 0, 0, 0]))
+    }
+
+    /// Returns the route that has added `mark`, unless that counts only as a hop.
+    fn of(mark: GatewayId) -> Option<Self> {
+        (!is_hop_only(mark)).then_some(Self(u64::from_be_bytes(mark.0) & !ORIGIN_MASK))
     }
 
     const fn with_origin(self, origin: u64) -> GatewayId {
@@ -129,8 +141,7 @@ pub(super) struct LoopGuard {
     is_two_way: bool,
     /// Whether the source is a queue or a stream. Behind a path, a message can say so too.
     is_from_queue: bool,
-    /// `None` unless a route reads this route's messages at their destination, and a route leads
-    /// back from there.
+    /// `None` unless another route runs in the opposite direction.
     bridge: Option<Bridge>,
     /// Whether another route forwards this route's dead letters.
     has_dead_letter_route: bool,
@@ -141,11 +152,16 @@ pub(super) struct LoopGuard {
     source: Option<EndPlaces>,
     /// `None` if no route could use a place mark.
     sink: Option<EndPlaces>,
-    /// The routes whose source may receive the messages that this route writes.
-    readers: Vec<DownstreamRoute>,
+    /// `None` if no route reads from this route's destination.
+    outlet: Option<Arc<Outlet>>,
+    /// The results of [`Self::reader`] so far. Thousands of routes can write where thousands read, so
+    /// a pair is examined only when a message has passed both.
+    known_readers: Mutex<BTreeMap<RouteMark, Option<Arc<DownstreamRoute>>>>,
+    /// The routes that bring this route's messages into the gateway, in ascending order.
+    entries: Arc<[RouteMark]>,
     /// The routes that deliver to this route's source while another route delivers the same
     /// messages directly to this route's destination.
-    mesh_feeders: Vec<MeshFeeder>,
+    mesh_feeders: Arc<[MeshFeeder]>,
     /// The route whose dead letters this one forwards.
     dead_letters_of: Option<RouteMark>,
     second_passes: SecondPassLog,
@@ -153,23 +169,10 @@ pub(super) struct LoopGuard {
 }
 
 impl LoopGuard {
-    pub(super) fn new(
-        config: &RouteConfig,
-        all: &[RouteConfig],
-        gateway_id: GatewayId,
-        stats: Arc<RouteStats>,
-    ) -> Self {
+    pub(super) fn new(config: &RouteConfig, index: &LoopIndex<'_>, stats: Arc<RouteStats>) -> Self {
+        let gateway_id = index.gateway_id;
         let dead_letters_of = config.dead_letters_of.clone();
-        let prefixes = config.route.destination_prefixes();
-        let readers = all.iter().filter(|other| match &dead_letters_of {
-            Some(route) => other.route.id == *route,
-            None => other.route.id != config.route.id,
-        });
-        let records_origin = all.iter().any(|other| {
-            other.sink.node.is_same_node(&config.source.node)
-                || other.source.node.is_same_node(&config.sink.node)
-        });
-        let entries = graph::senders(config, all);
+        let records_origin = index.meets_other_routes(config);
         let source = EndPlaces::source(config);
         // A listener removes the marks from its clients' messages, so none returns to its route.
         let may_return = source.is_some() || config.is_from_peer() || dead_letters_of.is_some();
@@ -190,10 +193,8 @@ impl LoopGuard {
             // to move back.
             is_from_queue: config.source.origin.flow == Flow::Queue
                 && config.source.origin.can_retain_undeliverable,
-            bridge: Bridge::new(config, all, gateway_id),
-            has_dead_letter_route: all
-                .iter()
-                .any(|other| other.dead_letters_of.as_ref() == Some(&config.route.id)),
+            bridge: index.bridge(config),
+            has_dead_letter_route: index.has_dead_letter_route(config),
             exchange_header: match config.source.place {
                 Place::Exchange { header, .. } => Some(header),
                 _ => None,
@@ -201,12 +202,10 @@ impl LoopGuard {
             exchange: config.sink.place.exchange().unwrap_or_default().into(),
             source,
             sink,
-            readers: readers
-                .filter_map(|reader| {
-                    DownstreamRoute::new(reader, config, &entries, &prefixes, gateway_id)
-                })
-                .collect(),
-            mesh_feeders: mesh_feeders(config, all, gateway_id),
+            outlet: index.outlet(config),
+            known_readers: Mutex::default(),
+            entries: index.entries(config),
+            mesh_feeders: index.mesh_feeders(config),
             dead_letters_of: dead_letters_of.map(|route| RouteMark::new(gateway_id, &route)),
             second_passes: SecondPassLog::new(config),
             stats,
@@ -363,11 +362,29 @@ impl LoopGuard {
         }
     }
 
+    /// Returns the other route with this `mark`, if it may receive the messages that this one writes.
+    fn reader(&self, mark: RouteMark) -> Option<Arc<DownstreamRoute>> {
+        let outlet = self.outlet.as_ref()?;
+        let config = outlet.readers.get(&mark).filter(|_| mark != self.mark)?;
+        let mut known = self.known_readers.lock();
+        let reader = known.entry(mark).or_insert_with(|| {
+            let feeds_writer = self.entries.binary_search(&mark).is_ok();
+            DownstreamRoute::new(config, mark, outlet, feeds_writer).map(Arc::new)
+        });
+        reader.clone()
+    }
+
+    /// Returns the [readers](Self::reader) that a message has passed.
+    fn passed_readers(&self, via: &Via) -> impl Iterator<Item = Arc<DownstreamRoute>> {
+        let marks = via.as_slice().iter();
+        marks.filter_map(|mark| self.reader(RouteMark::of(*mark)?))
+    }
+
     /// Returns whether this route writes the message to the topic that it was first read from.
     fn returns_to_origin(&self, route: &Route, envelope: &Envelope) -> bool {
         destination_name(route, envelope).is_some_and(|name| {
             let origin = Some(origin_hash(&self.exchange, &name));
-            let mut readers = self.readers.iter();
+            let mut readers = self.passed_readers(&envelope.via);
             readers.any(|reader| reader.mark.origin(&envelope.via) == origin)
         })
     }
@@ -392,7 +409,7 @@ impl LoopGuard {
             return Some("another route delivers the message from its origin");
         }
         let exchange = self.sink_exchange(envelope);
-        let is_echo = self.readers.iter().any(|reader| {
+        let is_echo = self.passed_readers(&envelope.via).any(|reader| {
             reader.mark.origins(&envelope.via).any(|origin| {
                 destination_name(route, envelope)
                     .is_some_and(|name| reader.is_echo(origin, exchange, &name, envelope))
@@ -410,7 +427,7 @@ impl LoopGuard {
         let origin = failed_route.origin(&envelope.via);
         PlaceMark::take(&mut envelope.via);
         failed_route.remove(&mut envelope.via);
-        let is_read_back = self.readers.first().is_some_and(|reader| {
+        let is_read_back = self.reader(failed_route).is_some_and(|reader| {
             destination_name(route, envelope).is_some_and(|name| {
                 reader.reads(&name) || origin == Some(origin_hash(&self.exchange, &name))
             })
@@ -428,39 +445,49 @@ fn destination_name(route: &Route, envelope: &Envelope) -> Option<String> {
     route.destination_name(envelope, &ReservedNames::NONE).ok()
 }
 
+/// The routes that read one broker or listener.
+type Readers = BTreeMap<RouteMark, RouteConfig>;
+
+/// The destination of a route, and the routes that read from the same broker or listener.
+#[derive(Debug)]
+struct Outlet {
+    to: AnyEnd,
+    /// See [`Route::destination_prefixes`].
+    prefixes: Vec<String>,
+    readers: Arc<Readers>,
+    is_read: OnceLock<bool>,
+}
+
+impl Outlet {
+    /// Returns whether a route may receive the messages that are written here.
+    fn is_read(&self) -> bool {
+        *self.is_read.get_or_init(|| {
+            let mut readers = self.readers.iter();
+            readers.any(|(mark, reader)| DownstreamRoute::new(reader, *mark, self, false).is_some())
+        })
+    }
+}
+
 /// The two-way bridge of which a route is one direction.
 #[derive(Debug)]
 struct Bridge {
-    /// The route itself, and the other routes of this gateway that do not write to its source.
-    onward: Vec<RouteMark>,
+    mark: RouteMark,
+    source: GraphNode,
+    /// Where the route's messages leave the gateway, if that is not toward a peer.
+    exits: Arc<[Arc<Outlet>]>,
+    /// The destination of each route of this gateway.
+    destinations: Arc<BTreeMap<RouteMark, GraphNode>>,
 }
 
 impl Bridge {
-    fn new(config: &RouteConfig, all: &[RouteConfig], gateway_id: GatewayId) -> Option<Self> {
-        if !config.is_two_way {
-            return None;
-        }
-        let is_read = |exit: &RouteConfig| {
-            let prefixes = exit.route.destination_prefixes();
-            let reads = |reader| DownstreamRoute::new(reader, exit, &[], &prefixes, gateway_id);
-            // Behind a peer, this gateway's own route would filter the echo before it is written.
-            !exit.is_to_peer() && !exit.sink.has_readers() && all.iter().find_map(reads).is_some()
-        };
-        if !is_read(config) && !graph::downstream(config, all).into_iter().any(is_read) {
-            return None;
-        }
-        let onward = all.iter().filter(|other| {
-            other.route.id == config.route.id || !other.sink.node.is_same_node(&config.source.node)
-        });
-        let onward = onward.map(|other| RouteMark::new(gateway_id, &other.route.id));
-        Some(Self {
-            onward: onward.collect(),
-        })
-    }
-
-    /// Returns whether the last route that a message has passed may have written it to the source.
+    /// Returns whether a route reads this route's messages at their destination, and the last route
+    /// that a message has passed may have written it to the source.
     fn may_have_returned(&self, via: &Via) -> bool {
-        !self.onward.iter().any(|mark| mark.is_last(via))
+        let last = via.as_slice().last().and_then(|mark| RouteMark::of(*mark));
+        let destination = last.and_then(|last| self.destinations.get(&last));
+        last != Some(self.mark)
+            && destination.is_none_or(|node| node.is_same_node(&self.source))
+            && self.exits.iter().any(|exit| exit.is_read())
     }
 }
 
@@ -482,40 +509,31 @@ struct DownstreamRoute {
 }
 
 impl DownstreamRoute {
-    /// Returns `None` if `reader` cannot receive the messages that `writer` sends to topics that
-    /// start with one of `prefixes`. `entries` bring the writer's messages into the gateway.
+    /// Returns `None` if `reader` cannot receive the messages that are written at `outlet`.
     fn new(
         reader: &RouteConfig,
-        writer: &RouteConfig,
-        entries: &[&RouteConfig],
-        prefixes: &[String],
-        gateway_id: GatewayId,
+        mark: RouteMark,
+        outlet: &Outlet,
+        feeds_writer: bool,
     ) -> Option<Self> {
-        if !reader.source.node.is_same_node(&writer.sink.node) {
-            return None;
-        }
-        let found = reader
-            .from
-            .as_ref()?
-            .subscriptions(&reader.source, &writer.to)?;
+        let from = reader.from.as_ref()?;
+        let found = from.subscriptions(&reader.source, &outlet.to)?;
         let Subscriptions {
             filters,
             may_have_other_bindings: has_unknown_subscriptions,
         } = found;
         let syntax = reader.route.source_syntax;
         let overlaps = |filter: &String| {
-            let mut prefixes = prefixes.iter();
+            let mut prefixes = outlet.prefixes.iter();
             prefixes.any(|prefix| syntax.may_match_prefix(filter, prefix))
         };
         (has_unknown_subscriptions || filters.iter().any(overlaps)).then(|| Self {
-            mark: RouteMark::new(gateway_id, &reader.route.id),
+            mark,
             route: reader.route.clone(),
             prefixes: reader.route.destination_prefixes(),
             filters,
             has_unknown_subscriptions,
-            feeds_writer: entries
-                .iter()
-                .any(|entry| entry.route.id == reader.route.id),
+            feeds_writer,
         })
     }
 
@@ -599,78 +617,11 @@ impl DownstreamRoute {
     }
 }
 
-/// A route that delivers messages to the source of a two-way bridge, while another route delivers
-/// the same messages directly to that bridge's destination.
-#[derive(Debug)]
-struct MeshFeeder {
-    mark: RouteMark,
-    syntax: &'static TopicSyntax,
-    exchange: Box<str>,
-}
-
-impl MeshFeeder {
-    /// Returns whether this route delivered the message, and the message's topic has not changed
-    /// since.
-    fn has_delivered(&self, envelope: &Envelope) -> bool {
-        self.mark.origin(&envelope.via).is_some_and(|origin| {
-            let name = envelope.topic.to_syntax(self.syntax);
-            name.is_ok_and(|name| origin_hash(&self.exchange, &name) == origin)
-        })
-    }
-}
-
-/// Returns the [`MeshFeeder`]s of `config`. There are none unless `config` is one direction of a
-/// two-way bridge and does not change topics.
-fn mesh_feeders(
-    config: &RouteConfig,
-    all: &[RouteConfig],
-    gateway_id: GatewayId,
-) -> Vec<MeshFeeder> {
-    let keeps_topics =
-        |route: &Route| route.topic.is_identity() && route.topic_mapping == TopicMapping::default();
-    let is_reliable = |other: &RouteConfig| other.route.delivery() == DeliveryClass::AtLeastOnce;
-    let is_reverse = |other: &RouteConfig| {
-        other.source.node.is_same_node(&config.sink.node)
-            && other.sink.node.is_same_node(&config.source.node)
-    };
-    if !keeps_topics(&config.route) || !all.iter().any(is_reverse) {
-        return Vec::new();
-    }
-    let is_shortcut = |other: &&RouteConfig| {
-        other.source.node != config.source.node
-            && other.to == config.to
-            && keeps_topics(&other.route)
-            && other.pipeline.is_none()
-            && other.headers == config.headers
-    };
-    let shortcuts: Vec<&RouteConfig> = all.iter().filter(is_shortcut).collect();
-    let has_shortcut = |feeder: &&RouteConfig| {
-        let detour_is_reliable = is_reliable(feeder) && is_reliable(config);
-        let keeps_payloads = !feeder.transforms() && !config.transforms();
-        keeps_payloads
-            && feeder.sink.node.is_same_node(&config.source.node)
-            && shortcuts.iter().any(|shortcut| {
-                feeder
-                    .from
-                    .as_ref()
-                    .zip(shortcut.from.as_ref())
-                    .is_some_and(|(one, other)| one.receives_same_messages(other))
-                    && (is_reliable(shortcut) || !detour_is_reliable)
-            })
-    };
-    let feeder = |feeder: &RouteConfig| MeshFeeder {
-        mark: RouteMark::new(gateway_id, &feeder.route.id),
-        syntax: feeder.route.source_syntax,
-        exchange: feeder.source.place.exchange().unwrap_or_default().into(),
-    };
-    all.iter().filter(has_shortcut).map(feeder).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::time::Instant;
     use weida_engine::WEIDA;
-    use weida_engine::adapter::{AnyAdapter, GraphNode};
+    use weida_engine::adapter::AnyAdapter;
 
     use super::*;
     use crate::config::{ConfigInput, load_text};
@@ -702,11 +653,12 @@ mod tests {
             spec.sink.node = GraphNode::Broker(to.into());
             spec.sink.place = exchange("{exchange}");
         }
+        let index = LoopIndex::new(&routes, GatewayId([1; 8]));
         let pass = |config: &RouteConfig, exchange: &str, via: Via| {
             let mut envelope = Envelope::new(Topic::new(&WEIDA, "k"), "x".into(), Instant::now());
             envelope.headers.push("exchange", exchange).unwrap();
             envelope.via = via;
-            let guard = LoopGuard::new(config, &routes, GatewayId([1; 8]), Arc::default());
+            let guard = LoopGuard::new(config, &index, Arc::default());
             let checked = guard.check_and_mark(&config.route, &mut envelope);
             checked.ok().map(|()| envelope.via)
         };

@@ -24,6 +24,7 @@ use weida_engine::{
 use super::{TestBroker, open_persistence};
 use crate::config::{ConfigInput, load_text};
 use crate::route::RouteHandle;
+use crate::route::rules::Neighbors;
 use crate::storage::tests::FaultyStore;
 
 const STEP: Duration = Duration::from_millis(100);
@@ -105,7 +106,8 @@ impl Gateway {
     fn rebuild(&mut self, index: usize) {
         let old = &self.routes[index];
         let route = RouteHandle::new(old.config().clone(), Arc::clone(old.shared()));
-        route.update_dependent_state(&[], &[], &[], GatewayId([1; 8]), &Arc::default(), None);
+        let neighbors = Neighbors::new(&[], GatewayId([1; 8]));
+        route.update_dependent_state(&neighbors, &Arc::default(), &[], &Arc::default(), None);
         route.ends().activate();
         self.sinks[index] = route.ends().sink().unwrap();
         self.routes[index] = route;

@@ -28,6 +28,7 @@ mod resync;
 mod retired;
 mod route;
 
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
@@ -86,6 +87,8 @@ impl ActiveSources {
 pub(crate) struct BrokerSources {
     /// The routes that subscribe on this connection come first.
     sources: Vec<BrokerRouteSource>,
+    /// For each filter that routes subscribe to, the index of its source and its index there.
+    filter_positions: Vec<(usize, usize)>,
     subscriptions: SubscriptionIndex,
     active: ActiveSources,
     retired: RetiredSources,
@@ -133,7 +136,14 @@ impl BrokerSources {
         } else {
             MAX_BLOCK_EXCLUSIVE
         };
+        let mut filter_positions = Vec::new();
+        for (index, source) in sources.iter().enumerate() {
+            if source.subscribes {
+                filter_positions.extend((0..source.config.filters.len()).map(|at| (index, at)));
+            }
+        }
         Self {
+            filter_positions,
             subscriptions: SubscriptionIndex::new(&sources, replies),
             active: ActiveSources::new(sources.len()),
             sources,
@@ -151,13 +161,14 @@ impl BrokerSources {
     }
 
     /// Switches to another configuration. An `unchanged` route keeps its handle and backlog.
-    pub(crate) fn reload(&mut self, next: Self, unchanged: &[RouteId]) {
+    pub(crate) fn reload(&mut self, next: Self, unchanged: &HashSet<RouteId>) {
         let previous = std::mem::replace(self, next);
         self.retired = previous.retired;
+        let ids = self.sources.iter().map(|new| new.config.route.id.clone());
+        let positions: HashMap<RouteId, usize> = ids.zip(0..).collect();
         for old in previous.sources {
             let id = &old.config.route.id;
-            let mut sources = self.sources.iter();
-            let successor = sources.position(|new| new.config.route.id == *id);
+            let successor = positions.get(id).copied();
             if let Some(index) = successor {
                 self.sources[index].overflowed = old.overflowed;
             }
@@ -236,25 +247,24 @@ impl BrokerSources {
     /// Returns false if it belongs to no route.
     pub(crate) fn subscribed(
         &mut self,
-        mut index: usize,
+        index: usize,
         status: SubscriptionStatus,
         is_v5: bool,
     ) -> bool {
-        for source in self.sources.iter_mut().filter(|source| source.subscribes) {
-            let Some(filter) = source.config.filters.get(index) else {
-                index -= source.config.filters.len();
-                continue;
-            };
-            source.filters.set_status(filter, status);
-            source.set_state(match source.filters.state() {
-                ConnectionState::Connected if source.config.route.is_request && !is_v5 => {
-                    ConnectionState::Failed(Reason::advised(NEEDS_MQTT_5, USE_MQTT_5))
-                }
-                state => state,
-            });
-            return true;
-        }
-        false
+        let Some(&(source, filter)) = self.filter_positions.get(index) else {
+            return false;
+        };
+        let source = &mut self.sources[source];
+        source
+            .filters
+            .set_status(&source.config.filters[filter], status);
+        source.set_state(match source.filters.state() {
+            ConnectionState::Connected if source.config.route.is_request && !is_v5 => {
+                ConnectionState::Failed(Reason::advised(NEEDS_MQTT_5, USE_MQTT_5))
+            }
+            state => state,
+        });
+        true
     }
 
     /// Returns whether the broker will send a message on `topic` to this connection.
@@ -263,14 +273,19 @@ impl BrokerSources {
         sources.any(|source| source.subscribes && source.filters.matches(topic))
     }
 
-    /// Returns the IDs of the routes that subscribe to `filter` on this connection.
-    pub(crate) fn readers(&self, filter: &TopicFilter) -> Vec<String> {
-        let sources = self.sources.iter();
-        let readers =
-            sources.filter(|source| source.subscribes && source.config.filters.contains(filter));
+    /// Returns the IDs of the routes that subscribe to each filter on this connection.
+    pub(crate) fn readers(&self) -> HashMap<&TopicFilter, Vec<String>> {
+        let mut readers = HashMap::<_, Vec<_>>::new();
+        for source in self.sources.iter().filter(|source| source.subscribes) {
+            for filter in &source.config.filters {
+                let of_filter = readers.entry(filter).or_default();
+                of_filter.push(source.config.route.id.to_string());
+            }
+        }
+        for routes in readers.values_mut() {
+            routes.dedup();
+        }
         readers
-            .map(|source| source.config.route.id.to_string())
-            .collect()
     }
 
     /// Returns the filters that are new to the broker's other connections.

@@ -108,7 +108,7 @@ pub enum OwnPath {
 /// A message that is read at another place than it was written to is derived from it, and is no
 /// echo. So a source and a sink must give the same name to an unchanged message, or use different
 /// variants. `Topic`, `Exchange` and `TopicHeader` count as one.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     /// The configuration does not show the place.
     Unknown,

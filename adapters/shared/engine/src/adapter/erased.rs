@@ -5,7 +5,7 @@
 //! `[[listener]]` table.
 
 use std::any::{Any, TypeId};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -791,11 +791,23 @@ impl<A: Adapter> DynAdapter for PhantomData<A> {
         settings: &Arc<GatewaySettings>,
         out: &mut Diagnostics,
     ) -> Vec<Arc<dyn DynSpec>> {
+        let mut ends_by_instance = HashMap::<&str, Vec<&RouteEnd<'_>>>::new();
+        for route in ends {
+            let of_instance = ends_by_instance.entry(&route.end.instance).or_default();
+            of_instance.push(route);
+        }
         let spec = |group: &&[&AnyInstance]| {
-            let ends_of = |end| {
-                ends.iter().filter(move |route| {
-                    route.end.end == end && (A::SHARED || route.end.instance == group[0].name)
-                })
+            let ends = if A::SHARED {
+                ends
+            } else {
+                let of_instance = ends_by_instance.get(&*group[0].name);
+                of_instance.map(Vec::as_slice).unwrap_or_default()
+            };
+            let ends_of = |end| ends.iter().filter(move |route| route.end.end == end);
+            let acl = if A::Role::KIND == RoleKind::Listener {
+                acl
+            } else {
+                &[]
             };
             let applies = |rule: &&AclRule| {
                 let mut listeners = group

@@ -233,8 +233,8 @@ pub struct RouteSpec {
     pub max_pending_replies: usize,
     /// Whether another route connects the same two brokers or endpoints in the opposite direction.
     pub is_two_way: bool,
-    /// The routes that write to this route's broker, and whose messages this route would only return
-    /// through paths to where they came from.
+    /// The routes whose messages this route may read at its broker, and would only return through
+    /// paths to where they came from.
     pub reverses: Vec<RouteId>,
     /// Set if this route carries dead letters: the ID of the route that they come from.
     pub dead_letters_of: Option<RouteId>,

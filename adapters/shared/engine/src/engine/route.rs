@@ -19,7 +19,8 @@ use crate::message::envelope::Envelope;
 use crate::message::header_names::HeaderNames;
 use crate::message::headers::Headers;
 use crate::message::names::{
-    Captures, NameError, ReservedNameError, ReservedNames, Template, TopicSyntax, WEIDA,
+    Captures, NameError, OverlapIndex, ReservedNameError, ReservedNames, Template, TopicSyntax,
+    WEIDA,
 };
 use crate::message::outcome::{DropCause, Level};
 use crate::message::route_id::RouteId;
@@ -78,7 +79,7 @@ pub struct Route {
     pub timeout: Option<Duration>,
     /// The routes that read the path to which this one writes, if a listener has to check the names
     /// that they give to its clients' messages.
-    pub readers: Vec<Self>,
+    pub readers: Arc<[Self]>,
     /// The listeners whose topics are the paths of requests, if the route also gets other messages.
     pub path_listeners: Option<Vec<Arc<str>>>,
     /// The reply addresses that requesters may choose.
@@ -197,7 +198,7 @@ impl Route {
             retain: RetainPolicy::default(),
             max_message_bytes: 1 << 20,
             timeout: None,
-            readers: Vec::new(),
+            readers: Arc::default(),
             path_listeners: None,
             replies: ReplyPolicy::default(),
             losses: Vec::new(),
@@ -397,6 +398,23 @@ impl Route {
             self.filters.is_empty()
                 || filters.any(|filter| self.source_syntax.may_match_prefix(filter, prefix))
         })
+    }
+
+    /// Adds the names that this route may write to `index`, under `number`.
+    pub fn index_writes(&self, index: &mut OverlapIndex, number: usize) {
+        let separator = self.topic.syntax().separator();
+        for prefix in self.destination_prefixes() {
+            let levels = Vec::from_iter(prefix.split_terminator(separator).map(Some));
+            index.insert(&levels, number);
+        }
+    }
+
+    /// Returns whether a route in `writers` passes `test`. Only those are tested that this route
+    /// [may read](Self::may_read), and possibly a few others. One can be tested several times.
+    pub fn any_writer(&self, writers: &OverlapIndex, mut test: impl FnMut(usize) -> bool) -> bool {
+        let no_filter = self.filters.is_empty().then_some("");
+        let mut filters = self.filters.iter().map(String::as_str).chain(no_filter);
+        filters.any(|filter| writers.any(&self.source_syntax.filter_levels(filter), &mut test))
     }
 
     /// Returns whether equal topics always get the same destination name, so that a sink may cache

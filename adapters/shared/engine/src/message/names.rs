@@ -20,11 +20,13 @@ use std::fmt;
 use crate::message::outcome::DropCause;
 
 mod cover;
+mod overlap_index;
 mod reserved;
 pub mod syntax;
 mod template;
 
 pub use cover::{MappedFilter, PostFilter};
+pub use overlap_index::OverlapIndex;
 pub use reserved::{ReservedNameError, ReservedNames};
 pub use template::{Captures, Template, TemplateError};
 

@@ -3,6 +3,8 @@
 //! The gateway sends a reply with its own login. Without a limit, a requester could have it
 //! delivered wherever that login may write, such as to a topic for commands.
 
+use std::sync::Arc;
+
 use super::{Route, TopicMapping};
 use crate::message::names::{ReservedNames, glob};
 
@@ -19,7 +21,7 @@ pub struct ReplyPolicy {
     /// An address must start with one of these, unless there are none.
     pub prefixes: Vec<String>,
     /// The names that routes write where the replies go.
-    pub written: Vec<WrittenNames>,
+    pub written: Arc<[WrittenNames]>,
 }
 
 /// Names that a route may write to.
@@ -202,7 +204,7 @@ mod tests {
             let reserved = ReservedNames::new(&['/'], &["weida-reply"]);
             let policy = ReplyPolicy {
                 prefixes: prefixes.iter().map(ToString::to_string).collect(),
-                written: WrittenNames::of(&route, template, &reserved),
+                written: WrittenNames::of(&route, template, &reserved).into(),
             };
             let checked = policy.check(address, address);
             assert_eq!(checked, expected, "{address} beside {template}");
