@@ -26,7 +26,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_core::Fingerprint;
@@ -315,7 +314,7 @@ pub(crate) async fn serve(
         tracer: Arc::clone(tracer),
         access: Arc::clone(admin.access()),
         manager: Arc::new(manager),
-        prepare_permit: Arc::new(Semaphore::new(1)),
+        first_phase: Arc::default(),
         failed: failed.clone(),
         failure: None,
     };

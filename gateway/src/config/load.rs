@@ -147,32 +147,42 @@ pub fn load_for_start(
     input: &ConfigInput,
     text: Option<String>,
 ) -> Result<(Config, Diagnostics), Diagnostics> {
-    match load_lenient(input, text.clone()) {
-        Some(loaded) => Ok(loaded),
-        None => load_from(input, text),
+    let mut out = Diagnostics::default();
+    let files = read_files(input, text, &mut out);
+    if out.is_empty()
+        && let Some(loaded) = load_lenient(input, files.clone())
+    {
+        return Ok(loaded);
     }
+    load_files(input, files, &FileSnapshot::default(), out)
 }
 
 /// Like [`load`], for a reload of `active`. What that lacks may still be missing, so that one lost
-/// file does not prevent all other changes.
+/// file does not prevent all other changes. Calls `on_read` between reading and checking.
 ///
 /// # Errors
 ///
 /// Returns all diagnostics if one of them is an error.
-pub(crate) fn load_for_reload(active: &Config) -> Result<(Config, Diagnostics), Diagnostics> {
+pub(crate) fn load_for_reload(
+    active: &Config,
+    on_read: impl FnOnce(),
+) -> Result<(Config, Diagnostics), Diagnostics> {
     let input = &active.loaded.input;
+    let mut out = Diagnostics::default();
+    let files = read_files(input, None, &mut out);
+    on_read();
     if !active.unavailable.is_empty()
-        && let Some((config, warnings)) = load_lenient(input, None)
+        && out.is_empty()
+        && let Some((config, warnings)) = load_lenient(input, files.clone())
         && config.lacks_no_more_than(active)
     {
         return Ok((config, warnings));
     }
-    load(input)
+    load_files(input, files, &FileSnapshot::default(), out)
 }
 
-fn load_lenient(input: &ConfigInput, text: Option<String>) -> Option<(Config, Diagnostics)> {
-    let mut out = Diagnostics::lenient();
-    let files = read_files(input, text, &mut out);
+fn load_lenient(input: &ConfigInput, files: ConfigFiles) -> Option<(Config, Diagnostics)> {
+    let out = Diagnostics::lenient();
     let loaded = load_files(input, files, &FileSnapshot::default(), out).ok()?;
     loaded.0.may_run_degraded().then_some(loaded)
 }

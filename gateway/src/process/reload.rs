@@ -3,15 +3,13 @@
 //! The first phase loads the files and prepares the topology on a blocking thread, while the
 //! event loop keeps running. If it fails, nothing has changed. The second phase applies it.
 
+mod first_phase;
+
 use std::future::Future;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 use weida_engine::config::files::FileSnapshot;
@@ -19,6 +17,7 @@ use weida_engine::config::{Diagnostic, Diagnostics, Location};
 use weida_engine::{TaskScope, report};
 use weida_net::PreparedTls;
 
+use self::first_phase::{FirstPhase, Step};
 use super::files::{FileDigests, files_to_keep};
 use super::resources::Resources;
 use super::{RunError, ServiceManager};
@@ -32,8 +31,6 @@ use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
 use crate::topology::{PreparedTopology, ReloadPlanner, Topology};
 
-/// How long the first phase may take, in case a file system hangs.
-const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of changed keys or diagnostics that one reload logs. The admin API returns all of
 /// them.
 const MAX_LOGGED: usize = 20;
@@ -57,8 +54,7 @@ pub(super) struct Gateway {
     pub(super) tracer: Arc<Tracer>,
     pub(super) access: Arc<AccessControl>,
     pub(super) manager: Arc<ServiceManager>,
-    /// Held by the thread that prepares a reload.
-    pub(super) prepare_permit: Arc<Semaphore>,
+    pub(super) first_phase: Arc<FirstPhase>,
     /// Cancelled when a part of the process has failed.
     pub(super) failed: CancellationToken,
     /// The reason why a takeover has failed.
@@ -95,6 +91,7 @@ pub(super) struct NextConfig {
 
 /// The state of the running process that the first phase needs.
 struct Preparer {
+    phase: Arc<FirstPhase>,
     config: Arc<Config>,
     files: FileDigests,
     planner: Option<ReloadPlanner>,
@@ -106,8 +103,11 @@ impl Preparer {
     fn run(self, trigger: Trigger) -> Preparation {
         let active = &self.config;
         let config = match trigger {
-            Trigger::Timer => recovered(active).unwrap_or_else(|| Arc::clone(active)),
-            Trigger::Request => match load_for_reload(active) {
+            Trigger::Timer => {
+                self.phase.begin(Step::Check);
+                recovered(active).unwrap_or_else(|| Arc::clone(active))
+            }
+            Trigger::Request => match load_for_reload(active, || self.phase.begin(Step::Check)) {
                 Ok((config, _warnings)) => Arc::new(config),
                 Err(diagnostics) => return Err(diagnostics.entries().to_vec()),
             },
@@ -124,6 +124,7 @@ impl Preparer {
         }?;
         if trigger == Trigger::Request && !config.is_in_cluster() {
             // The second phase cannot fail, and must not block.
+            self.phase.begin(Step::Record);
             config.record_run();
         }
         Ok(next)
@@ -174,6 +175,7 @@ impl Preparer {
     ) -> Preparation {
         let active = &self.config;
         let changes = active.loaded.settings.changes(&config.loaded.settings);
+        self.phase.begin(Step::ReadWatchedFiles);
         let files = FileDigests::read(&config);
         // Secrets that are read from files do not appear in `changes`, so compare them separately.
         let is_same = changes.is_empty()
@@ -205,6 +207,7 @@ impl Preparer {
         let admin_tls = admin_tls
             .transpose()
             .map_err(|error| failure(logging::error_chain(&error)))?;
+        self.phase.begin(Step::Build);
         let topology = planner.map(|planner| planner.prepare(&config)).transpose();
         let topology = topology.map_err(|error| error.diagnostics(&config))?;
         if is_same
@@ -291,8 +294,9 @@ impl Gateway {
 
     /// Runs the first phase of a reload.
     pub(super) fn prepare(&self, trigger: Trigger) -> impl Future<Output = Preparation> + use<> {
-        let permit = Arc::clone(&self.prepare_permit).try_acquire_owned();
+        let phase = Arc::clone(&self.first_phase);
         let preparer = Preparer {
+            phase: Arc::clone(&phase),
             config: Arc::clone(&self.config),
             files: self.files.clone(),
             planner: self.topology.as_ref().map(Topology::planner),
@@ -300,24 +304,8 @@ impl Gateway {
             state: Arc::clone(&self.state),
         };
         async move {
-            let Ok(permit) = permit else {
-                return Err(failure(
-                    "the previous reload is still blocked reading a file or directory",
-                ));
-            };
-            let thread = spawn_blocking(move || {
-                // A hung thread keeps the permit, so that no second thread is started.
-                let _permit = permit;
-                preparer.run(trigger)
-            });
-            match timeout(PREPARE_TIMEOUT, thread).await {
-                Ok(Ok(preparation)) => preparation,
-                Ok(Err(panic)) => Err(failure(panic.to_string())),
-                Err(_elapsed) => Err(failure(format!(
-                    "reload timed out after {} s reading a file or directory",
-                    PREPARE_TIMEOUT.as_secs()
-                ))),
-            }
+            let result = phase.run(move || preparer.run(trigger)).await;
+            result.map_err(|error| failure(error.to_string()))?
         }
     }
 
