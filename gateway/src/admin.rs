@@ -143,6 +143,7 @@ impl AdminServer {
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .thread_stack_size(weida_expr::THREAD_STACK_BYTES)
+            .on_thread_park(weida_expr::release_document)
             .enable_all()
             .build()
             .map_err(address_error)?;

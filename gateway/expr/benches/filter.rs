@@ -29,6 +29,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             Verdict::Forward(changes) => changes.apply(&mut envelope)?,
             verdict => return Err(format!("{verdict:?}").into()),
         }
+        // Otherwise the same payload would be decoded only once.
+        weida_expr::release_document();
     }
     writeln!(
         std::io::stdout(),

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
 
 use cel::common::types::{
     CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt,
@@ -31,7 +32,7 @@ thread_local! {
     static CBOR_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-pub(crate) type Document = Result<Box<dyn Val>, EvalProblem>;
+pub(crate) type Document = Result<Arc<dyn Val>, EvalProblem>;
 
 /// The parts of a value that are read.
 #[derive(Debug, Clone, PartialEq)]
@@ -65,6 +66,17 @@ impl Projection {
                 Some((_, field)) => field.merge(other),
                 None => fields.push((name.clone(), other.clone())),
             }
+        }
+    }
+
+    /// Returns whether this reads all that `other` reads.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Whole, _) => true,
+            (Self::Fields(_), Self::Whole) => false,
+            (Self::Fields(_), Self::Fields(others)) => others
+                .iter()
+                .all(|(name, other)| self.field(name).is_some_and(|field| field.covers(other))),
         }
     }
 
@@ -131,7 +143,7 @@ pub(crate) fn cbor(payload: &[u8]) -> Document {
     use ciborium::de::Error;
 
     // `ciborium` does not accept a `DeserializeSeed`, so it cannot be given a projection.
-    struct Whole(Box<dyn Val>);
+    struct Whole(Arc<dyn Val>);
 
     impl<'de> Deserialize<'de> for Whole {
         fn deserialize<D: Deserializer<'de>>(parser: D) -> Result<Self, D::Error> {
@@ -167,7 +179,7 @@ fn decode<'de, D: Deserializer<'de>>(
     projection: &Projection,
     nan: Option<f64>,
     payload_bytes: usize,
-) -> Result<Box<dyn Val>, D::Error> {
+) -> Result<Arc<dyn Val>, D::Error> {
     let decoder = Decoder {
         projection: Some(projection),
         depth: 0,
@@ -177,9 +189,8 @@ fn decode<'de, D: Deserializer<'de>>(
             values: Cell::new(0),
         },
     };
-    Ok(decoder
-        .deserialize(parser)?
-        .unwrap_or_else(|| Box::new(CelNull)))
+    let value = decoder.deserialize(parser)?;
+    Ok(value.unwrap_or_else(|| Box::new(CelNull)).into())
 }
 
 /// Decodes one value, or only validates it if `projection` is `None`.

@@ -9,7 +9,8 @@ use cel::{IdedExpr, ParseError};
 use crate::document::Projection;
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{ENV, Pattern};
-use crate::rewrite::{Rewriter, children, index_fields};
+use crate::optimize::{index_fields, join_loops};
+use crate::rewrite::{Rewriter, children};
 use crate::types::{self, Types};
 use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH};
 
@@ -23,8 +24,10 @@ pub struct Expression(pub(crate) Arc<Compiled>);
 pub(crate) struct Compiled {
     text: Box<str>,
     pub(crate) tree: IdedExpr,
-    /// `tree` after [`index_fields`]. It has the same value, but its errors name another operator.
-    pub(crate) indexed: IdedExpr,
+    /// `tree` after [`crate::optimize`]. It has the same value, but may fail with another error.
+    pub(crate) optimized: IdedExpr,
+    /// Whether `optimized` reads fields in another order than `tree`.
+    pub(crate) is_reordered: bool,
     /// The patterns of `matches`, which the tree refers to as `@0`, `@1` and so on.
     pub(crate) patterns: Vec<Pattern>,
     /// The variables that the expression reads, and their fields.
@@ -149,13 +152,15 @@ fn compile(text: &str, variables: &[&str]) -> Result<Compiled, CompileError> {
     let patterns = Rewriter::run(&mut tree, &source, variables)?;
     let types = types::check(&tree);
     let types = types.map_err(|(id, problem)| Rewriter::error_in(&source, id, problem))?;
-    let mut indexed = tree.clone();
-    index_fields(&mut indexed);
+    let mut optimized = tree.clone();
+    let is_reordered = join_loops(&mut optimized);
+    index_fields(&mut optimized);
     Ok(Compiled {
         types,
         text: text.into(),
         tree,
-        indexed,
+        optimized,
+        is_reordered,
         patterns,
         reads,
     })

@@ -9,9 +9,9 @@ use cel::common::value::Val;
 use cel::{Context, ExecutionError, IdedExpr};
 
 use crate::error::{EvalProblem, shorten};
-use crate::functions::{CHARGE, REPEAT, SEARCH, with_step_limit};
+use crate::functions::with_step_limit;
 use crate::interpreter::interpret;
-use crate::rewrite::{operands, selected_from};
+use crate::rewrite::{operands, selected_from, without_charges};
 use crate::{REQUEST_PREFIX, output};
 
 /// The variables that have fields.
@@ -153,16 +153,6 @@ impl<'a> Search<'a> {
             }
         }
     }
-}
-
-/// Returns the subtree that calls of the step limit's functions wrap.
-fn without_charges(mut tree: &IdedExpr) -> &IdedExpr {
-    while let Expr::Call(call) = &tree.expr
-        && [CHARGE, SEARCH, REPEAT].contains(&call.func_name.as_str())
-    {
-        tree = &call.args[0];
-    }
-    tree
 }
 
 /// Returns `.name` for a key that is a word, and otherwise `[key]`.

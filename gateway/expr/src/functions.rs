@@ -27,6 +27,8 @@ pub(crate) const SEARCH: &str = "@search";
 /// `@repeat(range, steps)` spends `steps` per element of `range`. It returns a list as it is, and
 /// the keys of a map in order.
 pub(crate) const REPEAT: &str = "@repeat";
+/// `@spend(value, steps)` spends `steps`, and returns `value`.
+pub(crate) const SPEND: &str = "@spend";
 /// `@numeral(value, 0)` prepares a conversion to a number. It returns text without what
 /// [`json::text`] ignores, and any other value as it is.
 pub(crate) const NUMERAL: &str = "@numeral";
@@ -66,10 +68,11 @@ fn environment() -> Result<Env, DeclarationError> {
     env.add_extension(library::extension)?;
     env.add_extension(order::extension)?;
     env.add_extension(time::extension)?;
-    let inserted: [(&str, Function); 5] = [
+    let inserted: [(&str, Function); 6] = [
         (CHARGE, charge),
         (SEARCH, search),
         (REPEAT, repeat),
+        (SPEND, spend_steps),
         (NUMERAL, numeral),
         (MATCHES, matches),
     ];
@@ -285,6 +288,11 @@ fn factor(args: &[CowVal<'_, '_>]) -> u64 {
     args[1]
         .downcast_ref::<CelUInt>()
         .map_or(1, |factor| *factor.inner())
+}
+
+fn spend_steps<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    spend(factor(&args))?;
+    Ok(args.swap_remove(0))
 }
 
 fn repeat<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {

@@ -10,12 +10,14 @@
 //! | `expression` | parses an expression, and finds the parts of the payload that it reads |
 //! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
 //! | `types` | rejects operations that fail for every message |
+//! | `optimize` | rewrites an expression so that it is evaluated faster |
 //! | `functions` | arithmetic of mixed numbers, compiled patterns and the step limit |
 //! | `interpreter` | calls the interpreter, and states the stack that it needs |
 //! | `library` | functions for binary data, maps and hashes |
 //! | `time` | conversions of timestamps that CEL lacks |
 //! | `document` | decodes JSON and CBOR payloads |
 //! | `protobuf` | decodes and encodes Protocol Buffers |
+//! | `sharing` | lets the routes of one source decode a payload once |
 //! | `scope` | provides the variables of one message |
 //! | `memory` | bounds the memory for the values of all threads |
 //! | `failure` | finds the fields on which an expression has failed |
@@ -36,6 +38,7 @@ mod interpreter;
 mod library;
 mod lookup;
 mod memory;
+mod optimize;
 mod order;
 mod output;
 mod pipeline;
@@ -44,6 +47,7 @@ mod reply;
 mod response;
 mod rewrite;
 mod scope;
+mod sharing;
 mod split;
 #[cfg(test)]
 mod tests;
@@ -60,6 +64,7 @@ pub use pipeline::{ArrivalStamps, Changes, Expressions, Pipeline, Step, Verdict}
 pub use protobuf::{DescriptorError, MessageType};
 pub use reply::ReplyTransform;
 pub use response::OutcomeExpression;
+pub use sharing::release_document;
 pub use split::Parts;
 pub use types::Types;
 

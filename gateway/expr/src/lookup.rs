@@ -27,7 +27,7 @@ impl Lookup {
     pub fn new(value: &serde_json::Value) -> Result<Self, EvalProblem> {
         let text = value.to_string();
         Ok(Self {
-            value: document::json(text.as_bytes(), &Projection::Whole)?.into(),
+            value: document::json(text.as_bytes(), &Projection::Whole)?,
             digest: BASE64_NOPAD.encode(&Sha256::digest(&text)[..DIGEST_BYTES]),
         })
     }

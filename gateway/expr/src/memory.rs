@@ -5,6 +5,8 @@
 //! if necessary, so that no message fails because of others.
 
 use std::cell::{Cell, RefCell};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
@@ -19,12 +21,20 @@ const BYTES_PER_PAYLOAD_BYTE: usize = 128;
 const BYTES_PER_STEP: usize = 64;
 /// The memory at which the limits for values and steps end an evaluation.
 const MAX_BYTES: usize = 100 << 20;
+/// The memory for each value of a decoded payload, without its text.
+const BYTES_PER_VALUE: usize = 400;
+/// A thread needs no share to keep a decoded payload of this size for the next route.
+const FREE_KEPT_BYTES: usize = 64 << 10;
+/// The part of the limit that is for larger ones.
+const KEPT_DIVISOR: u64 = 4;
 /// The most threads that wait in addition to the runtime's workers.
 const MAX_EXTRA_THREADS: usize = 16;
 
 static BUDGET: BlockingBudget = BlockingBudget::new();
 /// Lets one evaluation at a time grow beyond [`BUDGET`].
 static OVERDRAFT: BlockingBudget = BlockingBudget::new();
+/// Apart from [`BUDGET`], because a thread may keep a payload for long, and nothing must wait for it.
+static KEPT: KeptBudget = KeptBudget::new();
 static EXTRA_THREADS: Semaphore = Semaphore::const_new(MAX_EXTRA_THREADS);
 
 thread_local! {
@@ -36,8 +46,58 @@ thread_local! {
 /// Limits the memory for the values of large messages in the whole process, in bytes. One message
 /// at a time may exceed it. By default there is no limit.
 pub fn set_memory_limit(bytes: u64) {
-    BUDGET.set_limit(bytes);
+    KEPT.limit.store(bytes / KEPT_DIVISOR, Relaxed);
+    BUDGET.set_limit(bytes - bytes / KEPT_DIVISOR);
     OVERDRAFT.set_limit(0);
+}
+
+/// Takes the memory for keeping a payload and its decoded `values` after their evaluation. Returns
+/// `None` if there is none, and never waits.
+pub(crate) fn try_keep(payload_bytes: usize, values: usize) -> Option<KeptBytes<'static>> {
+    // The values may have a second copy of the payload's text.
+    let bytes = 2 * payload_bytes + values * BYTES_PER_VALUE;
+    KEPT.try_take(bytes.saturating_sub(FREE_KEPT_BYTES) as u64)
+}
+
+/// A budget that, unlike a [`BlockingBudget`], no share may exceed.
+struct KeptBudget {
+    limit: AtomicU64,
+    taken: AtomicU64,
+}
+
+impl KeptBudget {
+    const fn new() -> Self {
+        Self {
+            limit: AtomicU64::new(u64::MAX),
+            taken: AtomicU64::new(0),
+        }
+    }
+
+    fn try_take(&self, bytes: u64) -> Option<KeptBytes<'_>> {
+        if bytes > 0 {
+            let limit = self.limit.load(Relaxed);
+            let add = |taken: u64| taken.checked_add(bytes).filter(|sum| *sum <= limit);
+            self.taken.fetch_update(Relaxed, Relaxed, add).ok()?;
+        }
+        Some(KeptBytes {
+            budget: self,
+            bytes,
+        })
+    }
+}
+
+/// The memory of a kept payload, which is returned when this is dropped.
+pub(crate) struct KeptBytes<'a> {
+    budget: &'a KeptBudget,
+    bytes: u64,
+}
+
+impl Drop for KeptBytes<'_> {
+    fn drop(&mut self) {
+        if self.bytes > 0 {
+            self.budget.taken.fetch_sub(self.bytes, Relaxed);
+        }
+    }
 }
 
 /// Keeps the thread's shares. It must be dropped after the values, and on the same thread.
@@ -139,6 +199,17 @@ mod tests {
             drop(scope);
             assert_eq!(held(), 0);
         }
+    }
+
+    #[test]
+    fn kept_payloads_never_exceed_their_limit() {
+        let budget = KeptBudget::new();
+        budget.limit.store(10, Relaxed);
+        assert!(budget.try_take(11).is_none());
+        let first = budget.try_take(6).unwrap();
+        assert!(budget.try_take(5).is_none());
+        drop(first);
+        assert!(budget.try_take(10).is_some());
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod arrival;
 
 use std::fmt;
+use std::sync::Arc;
 
 use cel::common::value::Val;
 use weida_engine::adapter::Deletions;
@@ -16,6 +17,7 @@ pub use self::arrival::ArrivalStamps;
 use crate::document::Projection;
 use crate::error::{EvalError, EvalProblem, shorten};
 use crate::scope::{Scope, is_deletion};
+use crate::sharing::PayloadReader;
 use crate::split::{self, Parts};
 use crate::{Expression, Lookup, MessageType, output};
 
@@ -67,6 +69,7 @@ pub struct Pipeline {
     writes_cbor: bool,
     max_payload_bytes: usize,
     reads: Projection,
+    reader: Option<Arc<PayloadReader>>,
     /// The names of message fields that the expressions mention. `headers` has only these besides a
     /// message's own, so that a loop over it does not visit a field under each of its names.
     field_names: Vec<&'static str>,
@@ -166,6 +169,7 @@ impl Pipeline {
         let essence = content_type.and_then(|text| text.split(';').next());
         let essence = essence.unwrap_or_default().trim().to_ascii_lowercase();
         Some(Self {
+            reader: PayloadReader::new(&reads, expressions.input_type.as_ref()),
             expressions,
             content_type: content_type.map(Into::into),
             writes_cbor: essence.ends_with("/cbor") || essence.ends_with("+cbor"),
@@ -235,14 +239,16 @@ impl Pipeline {
         let is_deletion = is_deletion(envelope);
         let lookup = &self.expressions.lookup;
         let input_type = &self.expressions.input_type;
+        let mut scope = Scope::new(
+            envelope,
+            &self.reads,
+            &self.field_names,
+            lookup.as_ref(),
+            input_type.as_ref(),
+        );
+        scope.reader = self.reader.as_ref();
         Run {
-            scope: Scope::new(
-                envelope,
-                &self.reads,
-                &self.field_names,
-                lookup.as_ref(),
-                input_type.as_ref(),
-            ),
+            scope,
             is_deletion,
             steps,
         }
@@ -498,6 +504,8 @@ impl ColumnEvaluator for Pipeline {
         let mut run = self.run(envelope, None);
         run.is_deletion = false;
         run.scope.has_microsecond_times = true;
+        // No other route has the message of a sink.
+        run.scope.reader = None;
         let mut values = Vec::with_capacity(self.expressions.columns.len());
         for (name, expression) in &self.expressions.columns {
             let key = format_args!("to.columns.{name}");

@@ -16,6 +16,7 @@ use prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor,
     ReflectMessage as _, Value,
 };
+use sha2::{Digest as _, Sha256};
 
 use crate::document::{Document, invalid};
 use crate::error::{EvalProblem, shorten};
@@ -63,6 +64,13 @@ impl MessageType {
         self.0.get_field_by_name(name).is_some()
     }
 
+    /// Returns a value that is the same for equal types.
+    pub(crate) fn digest(&self) -> [u8; 32] {
+        let files = Sha256::digest(self.0.parent_pool().encode_to_vec());
+        let digest = Sha256::new_with_prefix(files).chain_update(self.0.full_name());
+        digest.finalize().into()
+    }
+
     pub(crate) fn decode(&self, payload: &[u8]) -> Document {
         let decode = || {
             // The library's memory is not limited, and two bytes can make a message.
@@ -72,7 +80,7 @@ impl MessageType {
                 reserve_for_payload(payload.len());
             }
             let message = DynamicMessage::decode(self.0.clone(), payload);
-            Ok(read_message(&message.map_err(|error| error.to_string())?))
+            Ok(read_message(&message.map_err(|error| error.to_string())?).into())
         };
         decode().map_err(|reason: String| invalid("Protobuf", payload, &reason))
     }

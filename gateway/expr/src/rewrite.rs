@@ -380,40 +380,19 @@ fn borrowed_variable(mut tree: &IdedExpr) -> Option<&str> {
     }
 }
 
-/// Replaces each `json.a.b` with `json["a"]["b"]`. Returns whether `tree` is such a path.
-///
-/// For the first form, the interpreter builds the names `json.a.b` and `json.a` at each evaluation,
-/// and searches its variables and types for them.
-pub(crate) fn index_fields(tree: &mut IdedExpr) -> bool {
-    match &mut tree.expr {
-        Expr::Ident(name) => crate::PAYLOAD_VARIABLES.contains(&name.as_str()),
-        Expr::Select(select) if !select.test => {
-            if !index_fields(&mut select.operand) {
-                return false;
-            }
-            let field = IdedExpr {
-                id: tree.id,
-                expr: Expr::Literal(LiteralValue::String(select.field.clone().into())),
-            };
-            let args = vec![std::mem::take(&mut *select.operand), field];
-            tree.expr = Expr::Call(CallExpr {
-                func_name: operators::INDEX.to_owned(),
-                target: None,
-                args,
-            });
-            true
-        }
-        other => {
-            for child in children(other) {
-                index_fields(child);
-            }
-            false
-        }
+/// Returns the subtree that calls of the step limit's functions wrap.
+pub(crate) fn without_charges(mut tree: &IdedExpr) -> &IdedExpr {
+    while let Expr::Call(call) = &tree.expr
+        && [functions::CHARGE, functions::SEARCH, functions::REPEAT]
+            .contains(&call.func_name.as_str())
+    {
+        tree = &call.args[0];
     }
+    tree
 }
 
 /// Replaces `tree` with `function(tree, factor)`.
-fn wrap(tree: &mut IdedExpr, function: &str, factor: u64) {
+pub(crate) fn wrap(tree: &mut IdedExpr, function: &str, factor: u64) {
     let factor = IdedExpr {
         id: tree.id,
         expr: Expr::Literal(LiteralValue::UInt(factor.into())),

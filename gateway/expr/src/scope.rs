@@ -18,6 +18,7 @@ use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
 use crate::interpreter::interpret;
 use crate::memory::Evaluation;
+use crate::sharing::PayloadReader;
 use crate::{Expression, Lookup, MessageType, REQUEST_PREFIX, failure, time};
 
 /// The variables of one message. Each is built when an expression first reads it.
@@ -27,6 +28,8 @@ pub(crate) struct Scope<'a> {
     pub(crate) has_microsecond_times: bool,
     /// The variables of the request, if the message is a reply.
     pub(crate) request: Option<Box<Self>>,
+    /// Shares the decoded payload with other routes.
+    pub(crate) reader: Option<&'a Arc<PayloadReader>>,
     /// The variables and fields that any of the route's expressions reads.
     reads: &'a Projection,
     /// The names of message fields that the route's expressions mention.
@@ -58,6 +61,7 @@ impl<'a> Scope<'a> {
             envelope,
             has_microsecond_times: false,
             request: None,
+            reader: None,
             reads,
             field_names,
             lookup,
@@ -87,23 +91,24 @@ impl<'a> Scope<'a> {
         };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&resolver);
-        match with_step_limit(|| interpret(&expression.0.indexed, &context)) {
+        match with_step_limit(|| interpret(&expression.0.optimized, &context)) {
             Some(Ok(value)) => convert(value.as_ref()),
             // The key names the field, unless it is that of a table.
             Some(Err(error @ ExecutionError::NoSuchKey(_)))
-                if expression.0.reads.field("lookup").is_none() =>
+                if expression.0.reads.field("lookup").is_none() && !expression.0.is_reordered =>
             {
                 Err(error.into())
             }
-            Some(Err(error)) => Err(match self.payload_problem(&error) {
-                Some(problem) => problem.clone(),
-                None => {
-                    // The error must name the operator that the user wrote.
-                    let tree = &expression.0.tree;
-                    let written = with_step_limit(|| interpret(tree, &context).err());
-                    failure::explain(tree, &context, &written.flatten().unwrap_or(error))
-                }
-            }),
+            Some(Err(error)) => {
+                // The error must be that of the expression that the user wrote.
+                let tree = &expression.0.tree;
+                let written = with_step_limit(|| interpret(tree, &context).err());
+                let error = written.flatten().unwrap_or(error);
+                Err(match self.payload_problem(&error) {
+                    Some(problem) => problem.clone(),
+                    None => failure::explain(tree, &context, &error),
+                })
+            }
             None => Err(EvalProblem::TooExpensive),
         }
     }
@@ -132,14 +137,15 @@ impl<'a> Scope<'a> {
         let payload = &self.envelope.payload;
         match name {
             "json" => {
-                let projection = self.reads.field(name)?;
-                Some(
-                    self.json
-                        .get_or_init(|| document::json(payload, projection)),
-                )
+                self.reads.field(name)?;
+                let decode = |fields: &Projection| document::json(payload, fields);
+                Some(self.json.get_or_init(|| self.decode(name, decode)))
             }
             "is_json" => Some(self.is_json.get_or_init(|| self.is_json())),
-            "cbor" => Some(self.cbor.get_or_init(|| document::cbor(payload))),
+            "cbor" => {
+                let decode = |_: &Projection| document::cbor(payload);
+                Some(self.cbor.get_or_init(|| self.decode(name, decode)))
+            }
             "form" => {
                 let projection = self.reads.field(name)?;
                 Some(self.form.get_or_init(|| {
@@ -174,11 +180,21 @@ impl<'a> Scope<'a> {
                     if is_deletion(self.envelope) {
                         Err(document::invalid("Protobuf", payload, ""))
                     } else {
-                        message_type.decode(payload)
+                        self.decode(name, |_| message_type.decode(payload))
                     }
                 }))
             }
             _ => None,
+        }
+    }
+
+    /// Decodes the payload for `variable`, unless an earlier route has done so.
+    fn decode(&self, variable: &str, decode: impl Fn(&Projection) -> Document) -> Document {
+        match self.reader {
+            Some(reader) if reader.variable == variable => {
+                reader.read(&self.envelope.payload, decode)
+            }
+            Some(_) | None => decode(self.reads.field(variable).unwrap_or(&Projection::Whole)),
         }
     }
 
@@ -191,7 +207,7 @@ impl<'a> Scope<'a> {
         // This saves a second pass over a valid payload if the route reads `json` too.
         let is_decoded = self.document("json").is_some_and(Result::is_ok);
         let is_json = is_decoded || json::is_json(payload);
-        Ok(Box::new(CelBool::from(is_json)))
+        Ok(Arc::new(CelBool::from(is_json)))
     }
 
     fn sender_claims(&self) -> Option<&Claims> {

@@ -13,9 +13,10 @@ use weida_engine::message::envelope::Claims;
 use weida_engine::message::names::syntax::MQTT;
 use weida_engine::{Envelope, SessionRef, Topic};
 
+use crate::scope::Scope;
 use crate::{
     ArrivalStamps, CompileProblem, EvalProblem, Expression, Expressions, Lookup, Pipeline, Types,
-    Verdict, fuzzing,
+    Verdict, fuzzing, output,
 };
 
 fn message(payload: impl AsRef<[u8]>) -> Envelope {
@@ -72,7 +73,7 @@ fn eval(text: &str, payload: &str) -> String {
 
 #[test]
 fn fields_are_read_by_index_but_fail_as_written() {
-    let indexed = format!("{:?}", compile("[json.a.b]").0.indexed);
+    let indexed = format!("{:?}", compile("[json.a.b]").0.optimized);
     assert!(!indexed.contains("Select"), "{indexed}");
     let text = "[json.a.b, has(json.a.b), has(json.a.c), json.?x.y.orValue(2)]";
     assert_eq!(eval(text, r#"{"a": {"b": 1}}"#), "[1,true,false,2]");
@@ -81,6 +82,52 @@ fn fields_are_read_by_index_but_fail_as_written() {
         error.contains("`json.a.b`") && !error.contains('['),
         "{error}"
     );
+}
+
+#[test]
+fn filter_and_map_run_as_one_loop_with_the_results_and_errors_of_two() {
+    let text = "json.filter(r, r.t > 1).map(r, r.n + '!')";
+    let optimized = format!("{:?}", compile(text).0.optimized);
+    assert_eq!(optimized.matches("Comprehension(").count(), 1);
+    // The loops stay apart if their variables differ.
+    let apart = "json.filter(r, r.t > 1).map(s, s.n + '!')";
+    for payload in [
+        r#"[{"t": 1}, {"t": 2, "n": "a"}, {"t": 2.5, "n": "b"}]"#,
+        r#"[{"t": 2}, {"n": "a"}]"#,
+        r#"[{"t": 2, "n": 1}, {"t": "x"}]"#,
+        r#"[{"t": 2}, {"t": "x"}]"#,
+        r#"[{"t": 2, "n": 1}]"#,
+        r#"{"t": 2}"#,
+        "[]",
+        "7",
+        "{",
+    ] {
+        assert_eq!(eval(text, payload), eval(apart, payload), "{payload}");
+    }
+    for (text, expected) in [
+        ("json.map(v, v > 1, v * 2).map(v, v + 1)", "[5,7]"),
+        ("json.filter(v, v > 1).map(v, v < 3, v + 1)", "[3]"),
+        (
+            "json.filter(v, v > 1).filter(v, v < 3).map(v, [v])",
+            "[[2]]",
+        ),
+        ("json.filter(v, v > 1).exists_one(v, v == 2)", "true"),
+        (
+            "json.map(w, json.map(v, v > 2, w).map(v, v))",
+            "[[1],[2],[3]]",
+        ),
+    ] {
+        assert_eq!(eval(text, "[1, 2, 3]"), expected, "{text}");
+    }
+}
+
+#[test]
+fn only_elements_that_pass_a_filter_cost_the_steps_of_map() {
+    let payload = format!("[{}1]", "0,".repeat(9_999));
+    let text = |least| format!("size(json.filter(v, v >= {least}).map(v, {:?}))", [0; 300]);
+    assert_eq!(eval(&text(1), &payload), "1");
+    let result = transform_to(None, &text(0), payload.as_bytes());
+    assert_eq!(result.err(), Some(EvalProblem::TooExpensive));
 }
 
 #[test]
@@ -694,6 +741,7 @@ fn step_limit_stops_products_and_doubling() {
     assert_eq!(eval("size(json.l.map(v, v + 1))", &payload), "10000");
     for text in [
         "json.l.map(v, json.s)".to_owned(),
+        "json.l.filter(v, true).map(v, json.s)".to_owned(),
         "json.l.exists(v, v in json.l && false)".to_owned(),
         "json.l.exists(a, json.l.exists(b, a != b))".to_owned(),
         "json.l.exists(a, json[?'s'].hasValue() && false)".to_owned(),
@@ -824,6 +872,9 @@ fn expression_text() -> impl Strategy<Value = String> {
         "string(A)",
         "bytes(A)",
         "(A).map(v, B)",
+        "(A).filter(v, v != 1).map(v, B)",
+        "(A).a",
+        "(A).?a.b",
         "(A).all(v, B)",
         "(A).optMap(v, B)",
         "(A).orValue(B)",
@@ -891,6 +942,21 @@ proptest! {
     #[test]
     fn generated_expressions_do_not_panic(text in expression_text()) {
         fuzzing::expression(text.as_bytes());
+    }
+
+    #[test]
+    fn optimized_expressions_have_the_value_of_the_written_ones(text in expression_text()) {
+        if let Ok(optimized) = Expression::compile(&text) {
+            let mut written = compile(&text);
+            let compiled = Arc::get_mut(&mut written.0).unwrap();
+            compiled.optimized = compiled.tree.clone();
+            let envelope = message(r#"{"a":1,"b":-2.5,"s":"x","l":[1,{"a":2},""],"m":{"a":{}}}"#);
+            let [optimized, written] = [optimized, written].map(|expression| {
+                let scope = Scope::new(&envelope, &expression.0.reads, &[], None, None);
+                scope.evaluate(&expression, |value| Ok(output::display(value)))
+            });
+            prop_assert_eq!(optimized, written);
+        }
     }
 
     #[test]

@@ -103,6 +103,7 @@ pub(super) fn runtime(config: &Config) -> Result<Runtime, Exit> {
     }
     builder
         .thread_stack_size(weida_expr::THREAD_STACK_BYTES)
+        .on_thread_park(weida_expr::release_document)
         .enable_all()
         .build()
         .map_err(|error| terminal::fail_with(format!("failed to start the async runtime: {error}")))
