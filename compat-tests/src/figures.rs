@@ -11,13 +11,14 @@ mod plot;
 mod readme;
 
 pub use link_chart::link_chart;
-pub use page::{README_SECTION, page};
-pub use plot::{PlotError, plots};
-pub use readme::{is_headline, readme};
+pub use page::page;
+pub use plot::{PlotError, plot};
+pub use readme::readme;
 
 /// The benchmarks, in the order of the report.
-pub const BENCHMARKS: [&str; 10] = [
+pub const BENCHMARKS: [&str; 11] = [
     "runtime", "mqtt", "zmq", "gateway", "routes", "amqp", "cluster", "links", "lines", "postgres",
+    "costs",
 ];
 
 /// The reason why results cannot be published.
@@ -30,9 +31,7 @@ pub enum ReportError {
     #[error("the results are from different commits ({0}, {1}); run `compat-tests/bench all`")]
     DifferentCommits(String, String),
     /// A case that the README shows has no result.
-    #[error(
-        "the README shows the case {0:?}, which has no result; run `compat-tests/bench readme`"
-    )]
+    #[error("the README shows the case {0:?}, which has no result; run `compat-tests/bench all`")]
     MissingCase(&'static str),
     /// The README has no table to replace.
     #[error("the README has no table whose first column is `Workload`")]
@@ -166,16 +165,6 @@ impl ThirdContender {
     }
 }
 
-impl Role {
-    /// Returns the label used on the page.
-    const fn label(self) -> &'static str {
-        match self {
-            Self::Baseline => "baseline",
-            Self::Reference => "second reference",
-        }
-    }
-}
-
 /// The samples of each contender, by round.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Samples {
@@ -191,7 +180,7 @@ pub struct Samples {
 }
 
 impl Samples {
-    /// Returns the text that follows each contender's result. It is empty except for a latency.
+    /// Returns the text that follows each contender's result. It is empty unless it lost messages.
     fn arrival_notes(&self) -> [String; 3] {
         self.arrived.map(arrival_note)
     }
@@ -200,7 +189,8 @@ impl Samples {
 fn arrival_note(arrived: Option<f64>) -> String {
     // Rounded down, so that a loss never shows as 100 %.
     let note = |share: f64| format!(", {} % arrived", (share * 1e4).floor() / 100.0);
-    arrived.map_or_else(String::new, note)
+    let lossy = arrived.filter(|share| *share < 1.0);
+    lossy.map_or_else(String::new, note)
 }
 
 /// The result of one contender in one round.
@@ -265,6 +255,15 @@ impl Figure {
     #[must_use]
     pub fn of_third(&self) -> Option<Ratio> {
         Ratio::of(&self.samples.ours, &self.samples.third)
+    }
+
+    /// Formats [`ratio`](Self::ratio) for the page and the README.
+    fn format_ratio(&self) -> String {
+        match self.ratio() {
+            Some(ratio) if self.samples.ours.len() == 1 => format!("{:.2}", ratio.median),
+            Some(ratio) => ratio.to_string(),
+            None => "–".to_owned(),
+        }
     }
 
     /// Checks every part of the target. A part that was not measured counts as missed.
@@ -363,7 +362,7 @@ impl std::fmt::Display for Ratio {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(
             f,
-            "{:.2} ({:.2} to {:.2})",
+            "{:.2} ({:.2}–{:.2})",
             self.median, self.lowest, self.highest
         )
     }
@@ -393,7 +392,7 @@ fn format_amount(value: f64) -> String {
     let mut grouped = String::new();
     for (index, digit) in whole.chars().enumerate() {
         if index > 0 && (whole.len() - index) % 3 == 0 {
-            grouped.push(' ');
+            grouped.push(',');
         }
         grouped.push(digit);
     }

@@ -72,7 +72,7 @@ pub(crate) const CASES: &[Case<Workload>] = &[
         Workload::Throughput,
     ),
     case(
-        "idle sessions connected within a minute, of 10 000",
+        "idle sessions connected within a minute, of 10,000",
         "sessions",
         Better::Higher,
         Workload::Idle(0),

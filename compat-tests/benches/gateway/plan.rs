@@ -167,7 +167,7 @@ pub(crate) const CASES: &[Case] = &[
         Workload::CpuTime,
     ),
     case(
-        "p50 latency at 10 000 messages/s",
+        "p50 latency at 10,000 messages/s",
         "µs",
         Better::Lower,
         MOSQUITTO,
@@ -175,7 +175,7 @@ pub(crate) const CASES: &[Case] = &[
         Workload::Latency { quantile: 0.5 },
     ),
     case(
-        "p99 latency at 10 000 messages/s",
+        "p99 latency at 10,000 messages/s",
         "µs",
         Better::Lower,
         MOSQUITTO,
@@ -207,7 +207,7 @@ pub(crate) const CASES: &[Case] = &[
         Workload::StartupTime,
     ),
     case(
-        "max latency during a reload, 10 000 messages/s",
+        "max latency during a reload, 10,000 messages/s",
         "ms",
         Better::Lower,
         "no reload",
@@ -233,19 +233,19 @@ pub(crate) const CASES: &[Case] = &[
         Metric::CpuTime,
     ),
     device_case(
-        "devices, listener, 8 000/s: p50",
+        "devices, listener, 8,000/s: p50",
         Role::Listener,
         8000,
         Metric::P50,
     ),
     device_case(
-        "devices, listener, 8 000/s: p99",
+        "devices, listener, 8,000/s: p99",
         Role::Listener,
         8000,
         Metric::P99,
     ),
     device_case(
-        "devices, listener, 8 000/s: CPU",
+        "devices, listener, 8,000/s: CPU",
         Role::Listener,
         8000,
         Metric::CpuTime,
@@ -269,19 +269,19 @@ pub(crate) const CASES: &[Case] = &[
         Metric::CpuTime,
     ),
     device_case(
-        "devices, bridge, 2 000/s: p50",
+        "devices, bridge, 2,000/s: p50",
         Role::Bridge,
         2000,
         Metric::P50,
     ),
     device_case(
-        "devices, bridge, 2 000/s: p99",
+        "devices, bridge, 2,000/s: p99",
         Role::Bridge,
         2000,
         Metric::P99,
     ),
     device_case(
-        "devices, bridge, 2 000/s: CPU",
+        "devices, bridge, 2,000/s: CPU",
         Role::Bridge,
         2000,
         Metric::CpuTime,

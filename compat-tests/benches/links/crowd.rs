@@ -215,7 +215,7 @@ pub(crate) async fn print(is_smoke: bool) -> BenchResult {
         .matches(r#""site_queue_full""#)
         .count();
     println!(
-        "crowd: {} sites; the targets are no loss and a p99 of 1 000 ms",
+        "crowd: {} sites; the targets are no loss and a p99 of 1,000 ms",
         plan.sites
     );
     load.readings.lock().unwrap().print("readings");

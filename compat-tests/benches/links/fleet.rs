@@ -84,7 +84,7 @@ pub(crate) async fn print(count: u64) -> BenchResult {
                 .unwrap()
         });
     }
-    println!("fleet: {count} sites; the targets for 1 000 are 15 s and 512 MiB");
+    println!("fleet: {count} sites; the targets for 1,000 are 15 s and 512 MiB");
     for event in ["first start", "kill", "orderly restart"] {
         if event == "orderly restart" {
             hub.stop().await;

@@ -255,7 +255,7 @@ pub(crate) const CASES: &[Case] = &[
         workload: Workload::IdleTlsMemory,
     },
     Case {
-        name: "additional CPU use of 10 000 idle clients",
+        name: "additional CPU use of 10,000 idle clients",
         unit: "% of a core",
         better: Better::Lower,
         reference: MOSQUITTO,
@@ -263,13 +263,13 @@ pub(crate) const CASES: &[Case] = &[
         aim: at_most(1.0),
         workload: Workload::IdleCpu,
     },
-    fleet("19 000 connections: memory", "MiB", |run| {
+    fleet("19,000 connections: memory", "MiB", |run| {
         run.memory_mib.take().map(Sample::from)
     }),
-    fleet("19 000 connections: p99 latency", "µs", |run| {
+    fleet("19,000 connections: p99 latency", "µs", |run| {
         run.p99_micros.take().map(|p99| Sample::lossless(p99, true))
     }),
-    fleet("19 000 connections: all back after a restart", "s", |run| {
+    fleet("19,000 connections: all back after a restart", "s", |run| {
         run.reconnect_secs.take().map(Sample::from)
     }),
     storm(

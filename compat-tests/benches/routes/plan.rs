@@ -62,7 +62,7 @@ pub(crate) const CASES: &[Case<Workload>] = &[
         Workload::ClientToSubject,
     ),
     case(
-        "one busy route among 1 000, QoS 1",
+        "one busy route among 1,000, QoS 1",
         "one route",
         Some(1.2),
         Workload::ManyRoutes,

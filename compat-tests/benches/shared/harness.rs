@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use weida_compat_tests::figures::{
-    BenchTarget, Better, Figure, Sample, Samples, ThirdContender, is_headline,
-};
+use weida_compat_tests::figures::{BenchTarget, Better, Figure, Sample, Samples, ThirdContender};
 use weida_testkit::load::{Load, Machine, RunLength, RunResult};
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -55,8 +53,6 @@ pub(crate) struct Case<W> {
 pub(crate) struct Options {
     /// The full name of a case, or a substring that selects several.
     pub(crate) case: Option<String>,
-    /// Selects the cases that the README shows.
-    is_for_readme: bool,
     pub(crate) only: Option<Contender>,
     pub(crate) rounds: usize,
     pub(crate) window: Duration,
@@ -71,7 +67,6 @@ impl Options {
     pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> BenchResult<Self> {
         let mut options = Self {
             case: None,
-            is_for_readme: false,
             only: None,
             rounds: 5,
             window: Duration::from_secs(3),
@@ -88,7 +83,6 @@ impl Options {
             let invalid_number = |error: &dyn std::fmt::Display| format!("{argument}: {error}");
             match argument.as_str() {
                 "--case" => options.case = Some(value()?),
-                "--readme" => options.is_for_readme = true,
                 "--only" => options.only = Some(Contender::parse(&value()?)?),
                 "--pairs" => {
                     options.rounds = value()?.parse().map_err(|error| invalid_number(&error))?;
@@ -136,9 +130,7 @@ pub(crate) async fn run<W, S: Into<Sample>>(
     // An exact match takes precedence over substring matches.
     let exact = cases.iter().any(|case| Some(case.name) == name);
     let is_selected = |case: &&Case<W>| {
-        let is_named =
-            name.is_none_or(|name| case.name == name || !exact && case.name.contains(name));
-        is_named && (!options.is_for_readme || is_headline(case.name))
+        name.is_none_or(|name| case.name == name || !exact && case.name.contains(name))
     };
     let mut take_sample = async |case: &Case<W>, contender| {
         if contender == Contender::Third && case.third.is_none() {

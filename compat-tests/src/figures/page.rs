@@ -4,126 +4,126 @@ use std::collections::BTreeSet;
 
 use super::{BENCHMARKS, Figure, Role, format_amount, median};
 
-/// The name of the section that has the cases of the README's table.
-pub const README_SECTION: &str = "readme";
+/// The start of the part of a section that comes from a run.
+const RUN_PREFIX: &str = "\n*`compat-tests/bench ";
 
-/// Returns the page. A benchmark without results keeps its section of the `previous` page.
+/// Returns the page. A benchmark without results keeps those of the `previous` page.
 #[must_use]
 pub fn page(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> String {
     let mut page = String::from(HEAD);
-    for name in [README_SECTION].into_iter().chain(BENCHMARKS) {
-        let mut sections = previous.split("\n## ");
-        if let Some((_, figures)) = benchmarks.iter().find(|(other, _)| *other == name) {
-            page += &section(name, figures);
-        } else if let Some(kept) = sections.find(|text| text.lines().next() == Some(name)) {
-            page += &format!("\n## {kept}");
+    for name in BENCHMARKS {
+        let results = match benchmarks.iter().find(|(other, _)| *other == name) {
+            Some((_, figures)) => results(name, figures),
+            None => previous_results(previous, name).map(str::to_owned),
+        };
+        if let Some(results) = results {
+            page += &format!("\n## {name}\n{}{results}", introduction(name));
         }
     }
     page
 }
 
+fn previous_results<'a>(page: &'a str, name: &str) -> Option<&'a str> {
+    let mut sections = page.split("\n## ");
+    let section = sections.find(|text| text.lines().next() == Some(name))?;
+    Some(&section[section.find(RUN_PREFIX)?..])
+}
+
 const HEAD: &str = "# Benchmarks
 
-Each table compares this project (**ours**) with a **reference**: another program or setup that does
-the same job. Some cases add a second reference or a **baseline**, a simple program that moves the
-same data. A baseline is not tuned, so it is no upper limit.
+Each table compares this project with a **reference** that does the same job. A **baseline** is a
+simple, untuned program that moves the same data. Clients and brokers run on the same machine.
 
-The programs take turns, and results are medians over the rounds. **Ratio** is ours divided by the
-reference in each round, with its range in parentheses. Higher is better for rates, lower for time
-and memory. A latency comes with the share of messages that arrived in the worst round.
+The programs take turns, and results are medians over the rounds. **Ratio** is the median of ours
+divided by the reference in each round, with its range. Higher is better for rates, lower for time and
+memory. A latency names the share of messages that arrived if any were lost.
 
-The [benchmark notes](benchmarks-notes.md) explain the unfavourable rows.
-
-`compat-tests/bench all` writes this page, and `compat-tests/bench mqtt --case NAME` runs one row.
-The test machine also runs the clients and brokers. Mosquitto is version 2.0.20.
-";
-
-const README: &str = "
-The cases in the README's table, from one run of `compat-tests/bench readme`. The sections below
-describe them, and can be from an earlier commit or another machine. The README divides the two
-medians of a row, so its ratios can differ from these.
+Each table names its command, commit and machine. Compare figures only within a table: Mosquitto
+(2.0.20) needs system calls for each message, so its peak rates differ twofold between machines.
+`compat-tests/bench all` measures every table and writes this page. `--case NAME` runs one row.
 ";
 
 const RUNTIME: &str = "
-The weida runtime compared with the published `weida` crate. The baseline uses QUIC or Unix sockets
-directly, without weida's headers, paths or endpoints. All three run on a loopback interface with an
-MTU of 1 500 bytes, as on Ethernet.
+The runtime against the published `weida` crate, with both ends in one process and an MTU of 1,500.
+Unlike the baseline, a push has a header, a path lookup and a queue, and a request one more task.
 ";
 
 const MQTT: &str = "
-The gateway as an MQTT broker, with one publisher and 64 B payloads. In the `MQTT to weida` cases,
-Mosquitto delivers to an MQTT subscriber instead. The gateway writes persistent sessions to disk,
-whereas Mosquitto keeps them in memory. The no-op server sends CONNACK without parsing its input.
+The gateway as a broker, with one publisher and 64 B payloads. For `MQTT to weida`, Mosquitto delivers
+to an MQTT subscriber. It keeps persistent sessions in memory, and the gateway on disk. The load
+generator limits the connect rate, as a server that parses nothing shows. An idle connection has no
+buffers.
 
-The cases with 19 000 connections run once. Each client has one subscription, and they receive
-1 000 messages a second in total, at QoS 1, for two minutes. The broker then restarts, and each
-client reconnects within a second. The gateway has its default limits, except `max_sessions`.
+The 19,000 clients have one subscription each, and together receive 1,000 QoS 1 messages a second for
+two minutes. After a restart, each reconnects within a second. Only `max_sessions` is raised.
 
-In a login storm, 8 000 devices connect at once, each with its own address and login. A device waits
-10 s for an answer, and tries again after a second. Mosquitto always has its own hashes. The argon2id
-case compares the gateway's rate in the first 30 s with its rate for 200 devices.
+In a login storm, 8,000 devices connect at once, each with its own address and login. A device waits
+10 s, and retries after a second. Mosquitto uses its own hashes. The argon2id row covers the first 30 s.
 ";
 
 const ZMQ: &str = "
-The `weida-zmq` library compared with libzmq and the `zeromq` crate.
+`weida-zmq` against libzmq 4.3.4, called from C. Publishers block instead of dropping. A round trip
+mostly waits for a CPU to wake; sending from `main` instead of a spawned task doubles it. CURVE is
+limited by the Salsa20 and Poly1305 crates, which process one block at a time.
 ";
 
 const GATEWAY: &str = "
-Gateway routes, with 64 B payloads. The p50 and p99 cases compare a path through the gateway and
-Mosquitto with a path through Mosquitto alone. In the spooling case the destination is down: the
-gateway writes messages to disk, whereas Mosquitto queues them in memory.
+Routes with 64 B payloads. Both brokers use `set_tcp_nodelay`, and the second one's single thread
+limits the rate. The latency rows add the gateway to a path through Mosquitto. The bare HTTP client
+receives no messages, and one topic in order has one request in flight. Most of an idle process's
+memory is pages of its file, which the kernel can reclaim.
 
-In the `devices` cases, 500 clients send single QoS 1 readings of 200 B on a schedule. The gateway has
-its default settings, and is either their broker or the bridge between two Mosquittos. The CPU time
-is per reading, for all of these programs together. Mosquitto has its default queue of 1 000
-messages. A rate is without loss if all readings arrive, at most a tenth of the run behind schedule.
-
-Mosquitto's bridge runs inside a broker, whereas the gateway is a third process. The baseline shows
-what that alone costs: it is a process that only copies bytes between the two brokers.
+**For devices that send single readings, go by the `devices` rows**, because a flood shares each system
+call among many messages. 500 clients send 200 B at QoS 1 on a schedule, with default settings. CPU
+time is per reading, for the gateway and the brokers together. Mosquitto's bridge runs inside a
+broker; the relay shows what a separate process costs. Without loss, all readings arrive at most a
+tenth of the run late.
 ";
 
 const ROUTES: &str = "
-CPU time per message, at full load with 64 B payloads. Without a route, the gateway delivers
-directly from one MQTT client to another. nats-server's time includes delivery to the subscriber.
-mq-bridge 1.2.0, another message bridge, runs with the fastest of 1, 2 and 4 workers. Routes to a
-NATS subject are at-most-once.
+CPU time per message, at full load with 64 B payloads. A route adds tracking, a loop check and a second
+publish to a direct delivery. nats-server's time includes the delivery. mq-bridge 1.2.0 runs with the
+fastest of 1, 2 and 4 workers. Routes to a subject are at-most-once. Routes from Mosquitto get small
+batches; waiting for more would delay acknowledgements until Mosquitto drops messages.
 ";
 
 const AMQP: &str = "
-Routes to and from RabbitMQ, and the gateway's AMQP 1.0 listener. lapin is an AMQP 0-9-1 client
-library. proton and fe2o3 are AMQP 1.0 client libraries.
+Routes to and from RabbitMQ, and the AMQP 1.0 listener. The programs with lapin, an AMQP 0-9-1 client,
+wait for each write. RabbitMQ limits `MQTT to queue`, and the client's single thread limits fe2o3.
 ";
 
 const CLUSTER: &str = "
-An active gateway and a standby on three NATS servers, compared with the MQTT listeners of three such
-servers. Both keep three replicas, with the default `sync_interval`. 100 publishers each send 64 B
-payloads to one subscriber. The idle cases run once: each session is connected and has one
-subscription, and CPU use and memory are the totals of all gateways and servers.
+An active gateway and a standby on three NATS servers, against those servers' MQTT listeners. Both keep
+three replicas, with the default `sync_interval`. 100 publishers send 64 B to one subscriber. Idle
+sessions are connected and have one subscription. CPU and memory are totals of all processes.
 ";
 
 const LINKS: &str = "
-Readings of about 100 bytes from a site to a hub, encrypted and at least once. Two gateways between
-two Mosquitto brokers are compared with Mosquitto's bridge (1 000 messages in flight), and with a
-NATS leaf node whose stream is the source of one at the hub. The emulated lines are cellular (80 ms,
-5 Mbit/s, 1.5 % loss), bad (the same with 10 % loss), satellite (600 ms, 2 Mbit/s) and narrow
-(300 ms, 64 kbit/s). Bytes are IP bytes in both directions.
+Readings of about 100 B from a site to a hub, encrypted and at least once: two gateways between two
+Mosquittos, a NATS leaf node whose stream feeds one at the hub, and Mosquitto's bridge with 1,000
+messages in flight. The emulated lines are cellular (80 ms, 5 Mbit/s, 1.5 % loss), bad (10 % loss),
+satellite (600 ms, 2 Mbit/s) and narrow (300 ms, 64 kbit/s). Costs are IP bytes in both directions.
 ";
 
 const LINES: &str = "
-A backlog of 1 000 messages of 2 kB, to a broker (up) and from it (down), over a line with 500 kbit/s
-and a round trip of 80 ms. The results count only payload. The line is a TCP relay, so TCP and IP
-headers would take a further 3.5 %. Each case runs once.
+The payload rate of 1,000 messages of 2 kB, to a broker (up) and from it (down), over a TCP relay with
+500 kbit/s and a round trip of 80 ms. TCP and IP headers would take a further 3.5 %.
 ";
 
 const POSTGRES: &str = "
-A backlog of 300 000 JSON readings drains from the spool into PostgreSQL with its default settings.
-The reference is one `COPY` of the same rows from a prepared file.
+300,000 JSON readings drain from the spool into PostgreSQL with its default settings. The gateway reads,
+decodes and converts each, whereas `COPY` gets prepared rows.
 ";
 
-/// Returns the paragraph that introduces a benchmark.
+const COSTS: &str = "
+The gateway against itself. Rows in µs are CPU time per message; with `to.key`, that includes
+PostgreSQL's session. Of the 20 routes with `when`, one takes each message. Readers are routes that
+read one path. Rows in ms time a command, against a tenth of the size, so 10 is linear growth.
+";
+
+/// Returns the method of a benchmark, and the reasons for its unfavourable rows.
 fn introduction(benchmark: &str) -> &'static str {
     match benchmark {
-        README_SECTION => README,
         "runtime" => RUNTIME,
         "mqtt" => MQTT,
         "zmq" => ZMQ,
@@ -134,6 +134,7 @@ fn introduction(benchmark: &str) -> &'static str {
         "links" => LINKS,
         "lines" => LINES,
         "postgres" => POSTGRES,
+        "costs" => COSTS,
         _ => "",
     }
 }
@@ -181,10 +182,9 @@ struct ContenderResult<'a> {
     note: String,
 }
 
-fn section(name: &str, figures: &[Figure]) -> String {
-    let Some(first) = figures.first() else {
-        return String::new();
-    };
+/// Returns the description of a run, its table and its chart.
+fn results(name: &str, figures: &[Figure]) -> Option<String> {
+    let first = figures.first()?;
     let loads = figures.iter().map(|figure| figure.load);
     let lowest = loads.clone().fold(f64::INFINITY, f64::min);
     let highest = loads.fold(0.0, f64::max);
@@ -192,27 +192,23 @@ fn section(name: &str, figures: &[Figure]) -> String {
         Column::new("Case", figures, |figure| figure.name.clone()),
         Column::new("Ours", figures, our_cell),
         Column::of_contender("Reference", figures, reference_result),
-        Column::new("Ratio", figures, ratio_cell),
+        Column::new("Ratio", figures, Figure::format_ratio),
     ];
-    let mut charts = format!("\n![Ratio to the reference](benchmarks/{name}-reference.svg)\n");
     if let Some(figure) = figures.iter().find(|figure| figure.of_third().is_some()) {
-        let role = third_role(figure);
-        let heading = match role {
+        let heading = match third_role(figure) {
             Role::Baseline => "Baseline",
             Role::Reference => "Second reference",
         };
         columns.push(Column::of_contender(heading, figures, third_result));
-        let third = role.label();
-        charts += &format!("\n![Ratio to the {third}](benchmarks/{name}-third.svg)\n");
     }
-    format!(
-        "\n## {name}\n{}\nCommit {} on {}.\nRounds: {}. Load average: {lowest:.1} to {highest:.1}.\n\n{}{charts}",
-        introduction(name),
+    Some(format!(
+        "{RUN_PREFIX}{name}` at commit {}, on {}.\nRounds: {}. Load average: {lowest:.1} to \
+         {highest:.1}.*\n\n{}\n![Ratios](benchmarks/{name}.svg)\n",
         first.commit,
         first.machine,
         first.samples.ours.len(),
         table(&columns, figures.len()),
-    )
+    ))
 }
 
 fn table(columns: &[Column], rows: usize) -> String {
@@ -234,7 +230,7 @@ fn format_median(samples: &[f64]) -> Option<String> {
 
 fn our_cell(figure: &Figure) -> String {
     let [note, _, _] = figure.samples.arrival_notes();
-    let amount = format_median(&figure.samples.ours).unwrap_or_else(dash);
+    let amount = format_median(&figure.samples.ours).unwrap_or_default();
     format!("{amount} {}{note}", figure.unit)
 }
 
@@ -254,18 +250,6 @@ fn third_result(figure: &Figure) -> Option<ContenderResult<'_>> {
         amount: format_median(&figure.samples.third)?,
         note,
     })
-}
-
-fn ratio_cell(figure: &Figure) -> String {
-    match figure.ratio() {
-        Some(ratio) if figure.samples.ours.len() == 1 => format!("{:.2}", ratio.median),
-        Some(ratio) => ratio.to_string(),
-        None => dash(),
-    }
-}
-
-fn dash() -> String {
-    "–".to_owned()
 }
 
 fn third_role(figure: &Figure) -> Role {

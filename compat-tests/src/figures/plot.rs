@@ -6,7 +6,7 @@ use plotters::coord::Shift;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use super::{Figure, Ratio, Role};
+use super::{Figure, Ratio};
 
 /// The error for a chart that could not be drawn.
 #[derive(Debug, thiserror::Error)]
@@ -17,53 +17,22 @@ pub struct PlotError {
     source: Box<dyn Error + Send + Sync>,
 }
 
-/// Returns the file name and SVG of each chart of a benchmark: the ratios to the reference, and to
-/// the third contender if one was measured.
+/// Returns the chart of a benchmark's ratios to the reference, as SVG.
 ///
 /// # Errors
 /// Fails if the drawing library reports an error.
-pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)>, PlotError> {
-    let mut charts = Vec::new();
-    let mut thirds = figures.iter().filter_map(|figure| figure.third.as_ref());
-    let third = match thirds.next() {
-        Some(first) if first.is == Role::Reference => {
-            if thirds.all(|third| third == first) {
-                format!("ratio to {}", first.name)
-            } else {
-                format!("ratio to the {}", first.is.label())
-            }
-        }
-        Some(_) | None => "ratio to the baseline".to_owned(),
-    };
-    for (suffix, title, of) in [
-        (
-            "reference",
-            "ratio to the reference",
-            Figure::ratio as fn(&Figure) -> Option<Ratio>,
-        ),
-        ("third", third.as_str(), Figure::of_third),
-    ] {
-        let bars: Vec<Bar<'_>> = figures
-            .iter()
-            .filter_map(|figure| {
-                Some(Bar {
-                    label: &figure.name,
-                    ratio: of(figure)?,
-                })
-            })
-            .collect();
-        if bars.is_empty() {
-            continue;
-        }
-        let name = format!("{benchmark}-{suffix}.svg");
-        let title = format!("{benchmark}: {title} (median, lowest and highest round)");
-        let svg = draw(&title, &bars).map_err(|source| PlotError {
-            name: name.clone(),
-            source: source.to_string().into(),
-        })?;
-        charts.push((name, svg));
-    }
-    Ok(charts)
+pub fn plot(benchmark: &str, figures: &[Figure]) -> Result<String, PlotError> {
+    let bars = figures.iter().filter_map(|figure| {
+        Some(Bar {
+            label: &figure.name,
+            ratio: figure.ratio()?,
+        })
+    });
+    let title = format!("{benchmark}: ratio to the reference (median, lowest and highest round)");
+    draw(&title, &Vec::from_iter(bars)).map_err(|source| PlotError {
+        name: benchmark.to_owned(),
+        source: source.to_string().into(),
+    })
 }
 
 struct Bar<'a> {

@@ -99,8 +99,8 @@ fn unmeasured_target_counts_as_missed() {
 #[test]
 fn amounts_are_rounded_and_grouped() {
     let read = |value| format_amount(value);
-    assert_eq!(read(1234567.8), "1 234 568");
-    assert_eq!(read(999.6), "1 000");
+    assert_eq!(read(1234567.8), "1,234,568");
+    assert_eq!(read(999.6), "1,000");
     assert_eq!(read(45.26), "45.3");
     assert_eq!(read(0.731), "0.73");
 }
@@ -117,7 +117,7 @@ fn only_the_terminal_shows_a_missed_target() {
     let page = page("", &[("runtime", vec![missed])]);
     for word in [
         "2 x a processor",
-        "0123abc",
+        "`compat-tests/bench runtime` at commit 0123abc",
         "| Case | Ours | Reference (published) | Ratio | Baseline (raw QUIC) |",
         "| push 64 B | 80.0 messages/s | 40.0 | 2.00 | 100 |",
     ] {
@@ -134,7 +134,7 @@ fn page_names_different_references_in_their_rows_and_has_no_empty_column() {
     let page = page("", &[("runtime", vec![first, second])]);
     for part in [
         "| Case | Ours | Reference | Ratio |\n",
-        "| 1.00 (published) | 3.00 (2.00 to 4.00) |\n",
+        "| 1.00 (published) | 3.00 (2.00–4.00) |\n",
         "| 1.00 (other) |",
     ] {
         assert!(page.contains(part), "no {part} in {page}");
@@ -188,15 +188,32 @@ fn headlines(better: Better, ours: &[f64]) -> Vec<(&'static str, Vec<Figure>)> {
 const README: &str = "Before\n\n| Workload | Old |\n| --- | --- |\n| old | 1 |\n\nAfter\n";
 
 #[test]
-fn readme_shows_a_ratio_only_if_all_rounds_have_the_same_winner() {
-    for (better, ours, expected) in [
-        (Better::Higher, [84.0, 109.0, 161.0], "no clear difference"),
-        (Better::Higher, [101.0, 109.0, 161.0], "1.09 (better)"),
-        (Better::Lower, [101.0, 109.0, 161.0], "1.09 (worse)"),
-        (Better::Lower, [65.0, 85.0, 90.0], "0.850 (better)"),
+fn readme_has_the_ratio_of_the_page_and_names_a_winner_of_all_rounds() {
+    for (better, ours, ratio, verdict) in [
+        (Better::Higher, [84.0, 109.0, 161.0], "1.09 (0.84–1.61)", ""),
+        (
+            Better::Higher,
+            [101.0, 109.0, 161.0],
+            "1.09 (1.01–1.61)",
+            ", better",
+        ),
+        (
+            Better::Lower,
+            [101.0, 109.0, 161.0],
+            "1.09 (1.01–1.61)",
+            ", worse",
+        ),
+        (
+            Better::Lower,
+            [65.0, 85.0, 90.0],
+            "0.85 (0.65–0.90)",
+            ", better",
+        ),
     ] {
-        let text = readme(README, &headlines(better, &ours)).unwrap();
-        let row = format!(" messages/s | published: 100 | {expected} |\n");
+        let results = headlines(better, &ours);
+        assert!(page("", &results).contains(&format!("| {ratio} |")));
+        let text = readme(README, &results).unwrap();
+        let row = format!(" messages/s | published: 100 | {ratio}{verdict} |\n");
         let rows = text.matches(&row).count();
         assert_eq!(rows, readme::HEADLINES.len(), "{text}");
         assert!(text.starts_with("Before\n\n| Workload | This"), "{text}");
@@ -206,30 +223,29 @@ fn readme_shows_a_ratio_only_if_all_rounds_have_the_same_winner() {
 }
 
 #[test]
-fn ratio_in_the_readme_follows_from_the_rounded_figures_of_its_row() {
-    for (ours, reference, row) in [
-        // The median of the rounds' ratios is 0.908.
-        (
-            [7.9, 8.312, 9.2],
-            [10.1, 9.15, 10.12],
-            "| 8.31 messages/s | published: 10.1 | 0.823 (better) |",
-        ),
-        (
-            [0.7804; 3],
-            [9.3; 3],
-            "| 0.780 messages/s | published: 9.30 | 0.0839 (better) |",
-        ),
-        (
-            [12_912_207.0; 3],
-            [4_641_160.0; 3],
-            "| 12 900 000 messages/s | published: 4 640 000 | 2.78 (worse) |",
-        ),
-    ] {
-        let mut results = headlines(Better::Lower, &ours);
-        results[0].1[0].samples.reference = reference.to_vec();
-        let text = readme(README, &results).unwrap();
-        assert!(text.contains(row), "{text}");
-    }
+fn readme_does_not_divide_the_medians() {
+    let mut results = headlines(Better::Lower, &[7.9, 8.312, 9.2]);
+    results[0].1[0].samples.reference = vec![10.1, 9.15, 10.12];
+    let text = readme(README, &results).unwrap();
+    let row = "| 8.31 messages/s | published: 10.1 | 0.91 (0.78–0.91), better |";
+    assert!(text.contains(row), "{text}");
+}
+
+#[test]
+fn readme_keeps_the_rows_of_benchmarks_without_results() {
+    let mut results = headlines(Better::Lower, &[50.0; 3]);
+    let old = readme(README, &results).unwrap();
+    results[0].1[0].samples.ours = vec![70.0; 3];
+    assert_eq!(readme(&old, &results[..1]), readme(README, &results));
+}
+
+/// An edit of the generated text would be lost with the next report.
+#[test]
+fn report_without_results_changes_neither_the_page_nor_the_readme() {
+    let book_page = include_str!("../../../docs/reference/benchmarks.md");
+    assert_eq!(page(book_page, &[]), book_page);
+    let front_page = include_str!("../../../README.md");
+    assert_eq!(readme(front_page, &[]).unwrap(), front_page);
 }
 
 #[test]
@@ -238,8 +254,11 @@ fn readme_calls_a_loss_worse_whatever_the_ratio() {
         let mut results = headlines(Better::Lower, &ours);
         results[0].1[0].samples.arrived = [Some(0.999_999), Some(1.0), None];
         let text = readme(README, &results).unwrap();
-        let row = ", 99.99 % arrived | published: 100 | worse (lost messages) |";
-        assert!(text.contains(row), "{text}");
+        assert!(
+            text.contains(", 99.99 % arrived | published: 100 |"),
+            "{text}"
+        );
+        assert!(text.contains(", worse (lost messages) |"), "{text}");
     }
 }
 
@@ -248,7 +267,7 @@ fn readme_shows_a_baseline_beside_the_alternative() {
     let mut results = headlines(Better::Lower, &[150.0; 3]);
     results[0].1[0].samples.third = vec![120.0; 3];
     let text = readme(README, &results).unwrap();
-    let row = "| published: 100; raw QUIC: 120 | 1.50 (worse) |";
+    let row = "| published: 100; raw QUIC: 120 | 1.50 (1.50–1.50), worse |";
     assert!(text.contains(row), "{text}");
 }
 
@@ -298,9 +317,9 @@ fn link_chart_scales_the_rates_of_existing_cases() {
     let svg = link_chart(&[("links", figures)]).unwrap();
     for part in [
         r#"width="200""#,
-        ">1 000 weida<",
+        ">1,000 weida<",
         r#"width="400""#,
-        ">2 000 published<",
+        ">2,000 published<",
         r#"width="100""#,
         ">500 raw QUIC<",
     ] {
@@ -319,32 +338,7 @@ fn a_plot_names_every_figure() {
         },
         samples(&[80.0, 90.0], &[40.0, 40.0], &[100.0, 100.0]),
     );
-    let drawn = plots("runtime", &[met]).unwrap();
-    assert_eq!(drawn.len(), 2);
-    for (name, svg) in drawn {
-        assert!(name.starts_with("runtime-"), "{name}");
-        assert!(svg.contains("push 64 B"), "{name}");
-    }
-}
-
-#[test]
-fn a_plot_names_the_second_reference_only_if_every_row_has_it() {
-    let against = |name: &'static str| {
-        let rounds = samples(&[80.0], &[40.0], &[100.0]);
-        let mut figure = figure(Better::Higher, BenchTarget::default(), rounds);
-        figure.third = Some(ThirdContender {
-            name: name.into(),
-            is: Role::Reference,
-        });
-        figure
-    };
-    for (other, title) in [
-        ("rumqttd", "ratio to rumqttd"),
-        ("zeromq", "ratio to the second reference"),
-    ] {
-        let drawn = plots("readme", &[against("rumqttd"), against(other)]).unwrap();
-        assert!(drawn[1].1.contains(title), "{title}");
-    }
+    assert!(plot("runtime", &[met]).unwrap().contains("push 64 B"));
 }
 
 #[test]
@@ -358,8 +352,5 @@ fn latency_row_shows_even_a_small_loss() {
             vec![figure(Better::Lower, BenchTarget::default(), rounds)],
         )],
     );
-    assert!(
-        page.contains(", 99.99 % arrived | 2.00, 100 % arrived |"),
-        "{page}"
-    );
+    assert!(page.contains(", 99.99 % arrived | 2.00 |"), "{page}");
 }
