@@ -12,6 +12,7 @@
 //! | [`message`] | Envelopes, topics and their mapping, headers, and outcomes |
 //! | [`engine`] | Ordering, retries, spooling and dead letters of one route |
 //! | [`adapter`] | The traits of an adapter, and what the gateway gives it |
+//! | [`sink`] | The unsent messages, messages in flight and pending replies of a sink |
 //! | [`access`] | Logins, admission and ACLs of listeners |
 //! | [`config`] | Configuration values, secrets and diagnostics |
 //! | [`store`] | The interface to the gateway's storage |
@@ -55,6 +56,7 @@ pub mod dyn_eq;
 pub mod engine;
 pub mod message;
 pub mod metrics;
+pub mod sink;
 pub mod store;
 
 #[cfg(feature = "test-util")]

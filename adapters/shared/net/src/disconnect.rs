@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use weida_engine::adapter::ComponentError;
 use weida_engine::config::Secret;
+use weida_engine::sink::ConnectionEnd;
 use weida_engine::{ConnectionState, Reason, remedy};
 
 /// The category of a [`Disconnect`], and the `reason` label of `broker_disconnects_total`.
@@ -192,6 +193,16 @@ impl Disconnect {
     pub(crate) const fn vague(mut self) -> Self {
         self.is_vague = true;
         self
+    }
+
+    /// Returns what the disconnect means for the messages in flight. Only a connection that ended
+    /// without a reason can have been ended by one of them.
+    #[must_use]
+    pub const fn connection_end(&self) -> ConnectionEnd {
+        match self.kind {
+            DisconnectKind::Lost => ConnectionEnd::Lost,
+            _ => ConnectionEnd::Interrupted,
+        }
     }
 
     /// Returns the description with its detail and its remedy.

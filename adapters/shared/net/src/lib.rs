@@ -6,6 +6,7 @@
 //! | Open a TCP, TLS or WebSocket stream | [`dial_broker`], [`dial`], [`connect_tcp`], [`start_tls`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
 //! | Keep the connections of unchanged routes in a reload | [`RouteConnections`], [`BrokerClient`] |
+//! | Send a route's messages on a connection | [`SinkDriver`] |
 //! | Subscribe at a broker before publishing there | [`StartOrder`] |
 //! | Recognize a wrong port or scheme | [`ExpectedServer`], [`Disconnect::diagnose`] |
 //! | Tell a slow line from a dead one | [`Progress`], [`SlowStart`], [`Uploads`] |
@@ -36,6 +37,7 @@ mod reconnect;
 mod retry_delay;
 mod route_connections;
 mod server;
+mod sink_driver;
 mod slow_start;
 mod socket;
 mod start_order;
@@ -59,6 +61,7 @@ pub use proxy::{CHECK_PROXY, Proxy};
 pub use reconnect::{Connector, OpenConnection, connection_task, keep_connected};
 pub use route_connections::{BrokerClient, RemovedRoutes, RouteConnections, RouteGroup};
 pub use server::{CertificateRejected, PreparedTls, ServerStream, ServerTls, TlsClient};
+pub use sink_driver::SinkDriver;
 pub use slow_start::{SlowStart, Upload, Uploads, longest_transfer};
 pub use socket::Socket;
 pub use start_order::{SinkStart, SourceStart, StartOrder};
