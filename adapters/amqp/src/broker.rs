@@ -307,7 +307,7 @@ impl AmqpClient {
         let close_timeout = spec.settings.drain_timeout + CLOSE_TIMEOUT;
         let (component, task) = RouteConnections::build(client, spec, cx, close_timeout)?;
         let task = Task::new(move |shutdown| {
-            metrics.reset_gauges();
+            metrics.reset_prefetch_gauge();
             task.run(shutdown)
         });
         Ok((component, task))

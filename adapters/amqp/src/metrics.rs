@@ -131,10 +131,9 @@ impl BrokerMetrics {
         previous.as_deref() != problem
     }
 
-    /// Resets the gauges, which an aborted previous run may have left at a non-zero value.
-    pub(crate) fn reset_gauges(&self) {
+    /// Resets the gauge that an aborted previous run may have left at a non-zero value.
+    pub(crate) fn reset_prefetch_gauge(&self) {
         self.prefetch_used.set(0);
-        self.status.in_flight().set(0);
     }
 
     pub(crate) fn set_blocked(&self, is_blocked: bool, now: Instant) {

@@ -1,9 +1,9 @@
 //! Matches the replies of AMQP 0-9-1 responders to the requests that a sink published.
 
-use std::collections::HashMap;
 use std::task::{Context, Poll};
 
-use weida_engine::{Completer, DeliveryId, Outcome, Refusal, RequestFailure};
+use weida_engine::sink::{PendingReplies, RequestId};
+use weida_engine::{Outcome, Refusal, RequestFailure};
 
 use super::headers::DIRECT_REPLY_TO;
 use super::headers::to_reply;
@@ -11,21 +11,15 @@ use crate::amqp091::{
     Channel, ChannelDelivery, ClientError, ConsumeOptions, Consumer, Properties, Queue,
     ReceivedMessage, ReplyMode, Topology,
 };
-use crate::text::random_id;
+use crate::text::{correlation_id, request_id};
 use crate::topic::{ERROR, ERROR_PROPERTY, outcome_of_error};
 
-/// The smallest number of pending requests at which the timed-out ones are removed.
-const MIN_PRUNE_AT: usize = 64;
-
-/// The reply consumer of one channel, and the requests that wait for it.
+/// The reply consumer of one channel.
 #[derive(Debug)]
 pub(super) struct ReplyConsumer {
     consumer: Consumer,
     /// The `reply-to` address that is set on requests.
     address: Box<str>,
-    /// Requests by correlation ID: at most twice as many as the route's `max_pending_replies`.
-    pending: HashMap<Box<str>, DeliveryId>,
-    prune_at: usize,
 }
 
 impl ReplyConsumer {
@@ -53,35 +47,15 @@ impl ReplyConsumer {
             ..ConsumeOptions::default()
         };
         let consumer = channel.consume(&address, options).await?;
-        Ok(Some(Self {
-            consumer,
-            address,
-            pending: HashMap::new(),
-            prune_at: MIN_PRUNE_AT,
-        }))
+        Ok(Some(Self { consumer, address }))
     }
 
-    /// Sets the reply address of a request and returns its new correlation ID.
-    pub(super) fn register(
-        &mut self,
-        id: DeliveryId,
-        properties: &mut Properties,
-        route: &Completer,
-    ) -> Box<str> {
-        if self.pending.len() >= self.prune_at {
-            self.prune_at = MIN_PRUNE_AT.max(2 * self.prune(route));
-        }
-        let correlation_id = random_id();
+    /// Gives a request the reply address and an unguessable correlation ID.
+    pub(super) fn address(&self, properties: &mut Properties) -> RequestId {
+        let id = rand::random();
         properties.reply_to = Some(self.address.clone());
-        properties.correlation_id = Some(correlation_id.clone());
-        self.pending.insert(correlation_id.clone(), id);
-        correlation_id
-    }
-
-    /// Removes the requests that the route has timed out. Returns how many remain.
-    pub(super) fn prune(&mut self, route: &Completer) -> usize {
-        self.pending.retain(|_, id| route.is_pending(*id));
-        self.pending.len()
+        properties.correlation_id = Some(correlation_id(id));
+        id
     }
 
     /// Polls for the next reply. Fails if the broker has cancelled the consumer.
@@ -93,28 +67,21 @@ impl ReplyConsumer {
             .poll_next(cx)
             .map(|next| next.unwrap_or(Err(ClientError::Lost)))
     }
+}
 
-    /// Matches a reply to its request. The first reply wins.
-    pub(super) fn match_reply(
-        &mut self,
-        reply: ReceivedMessage,
-        max_bytes: usize,
-    ) -> Option<(DeliveryId, Outcome)> {
-        let id = self
-            .pending
-            .remove(reply.properties.correlation_id.as_deref()?)?;
-        Some((id, outcome(reply, max_bytes)))
-    }
-
-    /// Removes a request that will get no reply.
-    pub(super) fn forget(&mut self, correlation_id: &str) {
-        self.pending.remove(correlation_id);
-    }
-
-    /// Removes and returns all requests.
-    pub(super) fn drain(&mut self) -> impl Iterator<Item = DeliveryId> {
-        self.pending.drain().map(|(_, id)| id)
-    }
+/// Completes the request that `reply` belongs to. Returns `false` if none is waiting.
+pub(super) fn complete_request(
+    pending: &mut PendingReplies<()>,
+    reply: ReceivedMessage,
+    max_bytes: usize,
+) -> bool {
+    let correlation_id = reply.properties.correlation_id.as_deref();
+    let id = correlation_id.and_then(request_id);
+    let Some(request) = id.and_then(|id| pending.remove(id)) else {
+        return false;
+    };
+    request.complete(outcome(reply, max_bytes));
+    true
 }
 
 fn outcome(reply: ReceivedMessage, max_bytes: usize) -> Outcome {

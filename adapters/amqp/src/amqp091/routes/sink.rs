@@ -164,13 +164,10 @@ impl ExchangePublisher {
                 let topology = self.config.topology.clone();
                 let route = self.config.route.name.clone();
                 let is_watched = topology.needs_watching() || !self.config.mandatory;
-                let progress = connection.progress.clone();
-                let uploads = progress.report_uploads(self.handle.completer());
                 let end = tokio::select! {
                     biased;
                     end = PublishSession::new(self, &channel, replies).run(stop, drain) => end,
                     never = topology.watch(&connection, &route), if is_watched => match never {},
-                    never = uploads => match never {},
                 };
                 channel.close().await;
                 end

@@ -15,7 +15,7 @@ mod temporary;
 mod unsettled;
 
 pub(crate) use copies::{ByteBudget, CopyReceiver, SubjectFilter};
-pub(crate) use requests::PendingRequests;
+pub(crate) use requests::{PendingRequests, address_request, complete_request};
 pub(crate) use sink::OutgoingAddress;
 pub(crate) use source::{IncomingAddress, IncomingLinks, SenderInfo};
 pub(crate) use temporary::{TemporaryQueue, TemporaryQueues};

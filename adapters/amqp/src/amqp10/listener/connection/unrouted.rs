@@ -7,6 +7,7 @@ use weida_engine::{DropCause, Rejection};
 
 use super::Driver;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, Role};
+use crate::amqp10::routes::listener::complete_request;
 use crate::amqp10::routes::mapping::{rejected, sanitize_reply};
 use crate::amqp10::state::{Delivery, LinkId};
 use crate::metrics::add;
@@ -44,7 +45,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         };
         let requests = &self.shared.requests;
         if *to == *requests.address() {
-            let is_orphan = !requests.complete(message);
+            let is_orphan = !complete_request(message, |id| requests.remove(id));
             add(&self.shared.metrics.reply_orphan, is_orphan);
             let state = DeliveryState::Accepted;
             return self.connection.settle(link, &delivery, state);

@@ -5,21 +5,20 @@
 //! connection.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, VecDeque};
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info, warn};
+use tracing::{info, warn};
 use weida_engine::adapter::{DeniedTopics, TopicAccess};
 use weida_engine::engine::RouteSettings;
+use weida_engine::sink::{ConnectionEnd, InFlight, PendingReply, empty_reply, reply_deadline};
 use weida_engine::{
-    AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope,
-    HeaderNames, Outcome, Reason, Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
+    AckOn, ComponentContext, ConnectionState, Delivery, DropCause, Envelope, HeaderNames, Outcome,
+    Reason, Refusal, ReservedNames, RouteTableError, SinkHandle,
 };
-use weida_net::{BrokerUrl, SinkStart, StartOrder};
+use weida_net::{BrokerUrl, SinkDriver, SinkStart, StartOrder};
 
 use super::outcomes::{EndCause, denied_topic, not_accepted};
 use super::reserved::check_destination;
@@ -29,13 +28,13 @@ use crate::amqp10::client::remedy;
 use crate::amqp10::client::{BrokerConnection, ClientError, LinkRequest, Product};
 use crate::amqp10::codec::{Condition, DeliveryState, Message, Value};
 use crate::amqp10::config::broker::{NodeSink, ReplyVia, SUBJECT};
-use crate::amqp10::routes::listener::PendingRequests;
+use crate::amqp10::routes::listener::{address_request, complete_request};
 use crate::amqp10::routes::mapping::{
     allow_long_subjects, describe, encode_message, from_envelope,
 };
 use crate::amqp10::state::{Event, LinkId};
 use crate::headers::{DURABLE, PERSISTENT, is_from_amqp};
-use crate::metrics::{BrokerMetrics, add, gauge_value};
+use crate::metrics::{BrokerMetrics, add};
 
 /// Maximum number of messages taken from the route at once.
 const BATCH: usize = 64;
@@ -69,25 +68,20 @@ struct SendingLink<'a> {
     writer: &'a mut NodeWriter,
     link: LinkId,
     product: Product,
-    /// The requests that wait for a reply.
-    replies: Option<PendingRequests>,
-    /// Taken from the route; waiting for the session window or the socket.
-    unsent: VecDeque<Delivery>,
-    /// Sent and unsettled, by AMQP delivery ID.
-    in_flight: BTreeMap<u32, InFlight>,
-    /// Outcomes to report in the next batch.
-    completed: Vec<(DeliveryId, Outcome)>,
+    /// `None` unless the route expects replies.
+    reply_address: Option<Box<str>>,
+    /// Its tokens are the AMQP delivery IDs. See [`token_of`].
+    driver: SinkDriver<Transfer, usize>,
     /// The time since which the broker has granted no credit and settled nothing.
     starved_since: Option<Instant>,
     is_blocked: bool,
 }
 
-struct InFlight {
-    delivery: Delivery,
+/// What the link remembers about an unsettled message.
+struct Transfer {
     subject: String,
     is_durable: bool,
-    /// The correlation ID of a request.
-    correlation: Option<Box<str>>,
+    awaits_reply: bool,
 }
 
 impl NodeWriter {
@@ -130,8 +124,9 @@ impl NodeWriter {
             None => Ok(ServeEnd::Stopped),
             Some(Err(error)) => Err(error),
             Some(Ok(mut sending)) => {
-                let result = sending.run(connection, stop, drain).await;
-                if !sending.in_flight.is_empty() {
+                sending.driver.connected(connection.progress(), stop, drain);
+                let result = sending.run(connection).await;
+                if !sending.driver.in_flight.is_empty() {
                     connection.progress().give_up();
                 }
                 sending.end(result)
@@ -148,7 +143,7 @@ impl NodeWriter {
         self.start.wait_for_sources().await;
         let route = &self.config.route;
         let address = &*self.config.address;
-        let replies = match self.config.to.reply.unwrap_or(ReplyVia::Dynamic) {
+        let reply_address = match self.config.to.reply.unwrap_or(ReplyVia::Dynamic) {
             ReplyVia::Dynamic if route.is_request => Some(self.attach_replies(connection).await?),
             ReplyVia::Dynamic | ReplyVia::None => None,
         };
@@ -157,14 +152,13 @@ impl NodeWriter {
         self.metrics.set_problem(&route.name, None);
         self.sink.set_state(ConnectionState::Connected);
         info!(route = %route.name, address, "destination ready");
+        let gauge = self.metrics.status.in_flight().clone();
         Ok(SendingLink {
+            driver: SinkDriver::new(self.sink.completer(), gauge),
             writer: self,
             link,
             product: connection.product(),
-            replies,
-            unsent: VecDeque::new(),
-            in_flight: BTreeMap::new(),
-            completed: Vec::new(),
+            reply_address,
             starved_since: None,
             is_blocked: false,
         })
@@ -174,7 +168,7 @@ impl NodeWriter {
     async fn attach_replies(
         &self,
         connection: &mut BrokerConnection,
-    ) -> Result<PendingRequests, ClientError> {
+    ) -> Result<Box<str>, ClientError> {
         let request = LinkRequest::reply_reader(&format!("{}.answers", self.link_name));
         let (link, attach) = connection.attach(request).await?;
         connection.machine().set_credit_window(link, REPLY_CREDIT);
@@ -183,9 +177,7 @@ impl NodeWriter {
         connection.set_discard_threshold(link, max_bytes.max(RouteSettings::MAX_READ_BYTES));
         // Some brokers accept the link without creating an address.
         let address = attach.source.and_then(|source| source.address);
-        Ok(PendingRequests::with_address(
-            address.ok_or(ClientError::Detached(None))?,
-        ))
+        address.ok_or(ClientError::Detached(None))
     }
 
     /// Returns the subject of a message, or the outcome and reason if it cannot be sent.
@@ -227,58 +219,31 @@ impl NodeWriter {
 }
 
 impl SendingLink<'_> {
-    async fn run(
-        &mut self,
-        connection: &mut BrokerConnection,
-        stop: &CancellationToken,
-        drain: Duration,
-    ) -> Result<ServeEnd, ClientError> {
-        let mut drain_deadline = None;
-        let uploads = connection
-            .progress()
-            .report_uploads(self.writer.sink.completer());
-        let mut uploads = pin!(uploads);
-        let mut batch = Vec::new();
-        let mut stopped = pin!(stop.cancelled());
+    async fn run(&mut self, connection: &mut BrokerConnection) -> Result<ServeEnd, ClientError> {
         loop {
             while let Some(event) = connection.receive()? {
                 self.on_event(event, connection)?;
             }
             let now = Instant::now();
             while self.credit(connection).min(self.batch_size()) > 0
-                && let Some(delivery) = self.unsent.pop_front()
+                && let Some(delivery) = self.driver.next_unsent()
             {
                 self.send(delivery, connection, now);
             }
-            if !self.completed.is_empty() {
-                self.writer.sink.complete(self.completed.drain(..));
-            }
-            if let Some(until) = drain_deadline
-                && (until <= now || self.is_idle())
-            {
-                debug!(unsettled = self.in_flight.len(), "destination drained");
+            if self.driver.drained().is_some() {
                 return Ok(ServeEnd::Stopped);
             }
             let credit = self.credit(connection);
             let limit = credit.min(self.batch_size());
             let blocked_at = self.check_blocked(credit == 0, now);
-            let deadline = blocked_at.into_iter().chain(drain_deadline).min();
-            let can_take = limit > 0 && drain_deadline.is_none();
-            let sink = &mut self.writer.sink;
             tokio::select! {
                 biased;
-                () = &mut stopped, if drain_deadline.is_none() => {
-                    drain_deadline = Some(Instant::now() + drain);
-                }
-                received = sink.recv_many(&mut batch, limit), if can_take => {
-                    self.unsent.extend(batch.drain(..));
-                    if received.is_none() {
-                        drain_deadline = Some(Instant::now() + drain);
+                waited = self.driver.wait(&mut self.writer.sink, limit, blocked_at) => {
+                    if waited.is_err() {
+                        return Ok(ServeEnd::Stopped);
                     }
                 }
-                never = &mut uploads => match never {},
                 progress = connection.poll_io() => progress?,
-                () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
             }
         }
     }
@@ -297,15 +262,9 @@ impl SendingLink<'_> {
     fn batch_size(&self) -> usize {
         match self.writer.serial_remaining {
             0 => BATCH,
-            _ if self.in_flight.is_empty() => 1,
+            _ if self.driver.in_flight.is_empty() => 1,
             _ => 0,
         }
-    }
-
-    fn is_idle(&self) -> bool {
-        self.unsent.is_empty()
-            && self.in_flight.is_empty()
-            && self.replies.as_ref().is_none_or(PendingRequests::is_empty)
     }
 
     /// Reports the sink as unavailable once the broker has granted no credit for `BLOCKED_AFTER`.
@@ -336,11 +295,11 @@ impl SendingLink<'_> {
     ) -> Result<(), ClientError> {
         match event {
             Event::Settled(link, id, state) if link == self.link => {
-                if let Some(sent) = self.in_flight.remove(&id) {
-                    self.writer.metrics.status.in_flight().dec();
+                let in_flight = &mut self.driver.in_flight;
+                if let Some(sent) = in_flight.remove(token_of(id, in_flight.next_token())) {
                     self.writer.serial_remaining = self.writer.serial_remaining.saturating_sub(1);
                     self.starved_since = None;
-                    self.on_settled(sent, state.as_ref());
+                    self.on_settled(&sent, state.as_ref());
                 }
             }
             Event::Delivered(link, delivery) => {
@@ -348,8 +307,8 @@ impl SendingLink<'_> {
                     .machine()
                     .settle(link, &delivery, DeliveryState::Accepted);
                 let reply = Message::decode(&delivery.message).ok();
-                let reply = reply.zip(self.replies.as_ref());
-                if !reply.is_some_and(|(reply, requests)| requests.complete(reply)) {
+                let take = |id| self.driver.replies.remove(id);
+                if !reply.is_some_and(|reply| complete_request(reply, take)) {
                     self.writer.metrics.reply_orphan.inc();
                 }
             }
@@ -366,12 +325,9 @@ impl SendingLink<'_> {
         if config.route.is_request && !writer.sink.is_pending(delivery.id) {
             return;
         }
-        if writer.sink.end_if_unwanted(&delivery) {
-            return;
-        }
         let subject = match writer.subject(envelope, now) {
             Ok(subject) => subject,
-            Err((outcome, reason)) => return writer.sink.fail(delivery.id, outcome, reason),
+            Err((outcome, reason)) => return self.driver.fail(&delivery, outcome, reason),
         };
         self.writer.denied.record_offer(&subject, now);
         let writer = &*self.writer;
@@ -391,15 +347,18 @@ impl SendingLink<'_> {
             // The same for every attempt, so that a consumer can recognize a duplicate.
             message.properties.message_id = Value::String(envelope.id.to_string().into());
         }
-        let requests = if envelope.is_one_way {
-            None
-        } else {
-            self.replies.as_ref()
-        };
-        let correlation = requests.map(|requests| {
-            let owner = (writer.sink.completer(), delivery.id);
-            requests.register(&mut message, owner, config.route.max_message_bytes)
-        });
+        let mut awaits_reply = false;
+        if let Some(address) = &self.reply_address
+            && !envelope.is_one_way
+        {
+            let id = address_request(&mut message, address);
+            let deadline = reply_deadline(&config.route, delivery.deadline, now);
+            let max_bytes = config.route.max_message_bytes;
+            let request =
+                PendingReply::new(writer.sink.completer(), delivery.id, deadline, max_bytes);
+            self.driver.replies.insert(id, request);
+            awaits_reply = true;
+        }
         if let Some(at) = writer.sink.resends_at(&delivery) {
             let remaining = at.saturating_duration_since(now).as_millis().max(1);
             message.header.ttl_millis = u32::try_from(remaining).ok();
@@ -410,53 +369,43 @@ impl SendingLink<'_> {
         // The link has credit, so only the size can prevent the send.
         let Some(id) = connection.machine().send(self.link, bytes, presettled) else {
             let detail = format!("a message of {size} bytes exceeds the link's max-message-size");
+            let reason = writer.reason(&subject, detail);
             let outcome = Outcome::Refused(Refusal::TooLarge);
-            return writer
-                .sink
-                .fail(delivery.id, outcome, writer.reason(&subject, detail));
+            return self.driver.fail(&delivery, outcome, reason);
         };
         add(&writer.metrics.republished, delivery.attempt > 0);
         if presettled {
-            let copies = 1;
-            let dropped = 0;
-            return self
-                .completed
-                .push((delivery.id, Outcome::Published { copies, dropped }));
+            let outcome = Outcome::Published {
+                copies: 1,
+                dropped: 0,
+            };
+            return self.driver.complete(&delivery, outcome);
         }
-        writer.metrics.status.in_flight().inc();
-        let sent = InFlight {
-            delivery,
+        let transfer = Transfer {
             subject,
             is_durable: message.header.durable,
-            correlation,
+            awaits_reply,
         };
-        self.in_flight.insert(id, sent);
+        let in_flight = &mut self.driver.in_flight;
+        in_flight.insert(token_of(id, in_flight.next_token()), delivery, transfer);
     }
 
-    fn on_settled(&mut self, sent: InFlight, state: Option<&DeliveryState>) {
+    fn on_settled(&mut self, sent: &InFlight<Transfer>, state: Option<&DeliveryState>) {
         let config = &self.writer.config;
         if state == Some(&DeliveryState::Accepted) {
-            self.writer.denied.record_accepted(&sent.subject);
-            // A request is completed by its reply.
-            if sent.correlation.is_none() {
-                let outcome = if config.to.is_durable() && sent.is_durable {
-                    Outcome::Stored
-                } else {
-                    Outcome::Accepted
-                };
-                let outcome = if config.route.is_request {
-                    // Without a reply address, the requester gets an empty reply with the
-                    // acknowledgement level that the request reached.
-                    Outcome::Reply(Box::new(Reply {
-                        achieved: outcome.reached(),
-                        ..Reply::default()
-                    }))
-                } else {
-                    outcome
-                };
-                self.completed.push((sent.delivery.id, outcome));
+            self.writer.denied.record_accepted(&sent.data.subject);
+            if sent.data.awaits_reply {
+                return;
             }
-            return;
+            let mut outcome = if config.to.is_durable() && sent.data.is_durable {
+                Outcome::Stored
+            } else {
+                Outcome::Accepted
+            };
+            if config.route.is_request {
+                outcome = empty_reply(&outcome);
+            }
+            return self.driver.complete(&sent.delivery, outcome);
         }
         let is_request = config.route.expects_reply(&sent.delivery.envelope);
         let outcome = match state {
@@ -478,81 +427,56 @@ impl SendingLink<'_> {
             Outcome::Refused(Refusal::UnknownEndpoint) | Outcome::Dropped(DropCause::NoSubscriber)
         );
         add(&self.writer.metrics.unroutable, is_unroutable);
-        let is_waiting = matches!(
-            outcome,
-            Outcome::Unavailable | Outcome::Uncertain | Outcome::Refused(Refusal::QueueFull)
-        );
-        let is_retried = (is_unroutable || is_waiting) && !is_request;
         let detail = format_args!("the broker {}", describe(state));
-        let mut reason = self.writer.reason(&sent.subject, detail);
+        let mut reason = self.writer.reason(&sent.data.subject, detail);
         if let Some(DeliveryState::Rejected(Some(error))) = state {
             reason = reason.or_remedy(remedy::for_error(error));
         }
-        self.fail(&sent, outcome, reason);
-        if is_retried {
-            // Later messages of the same key must not overtake it.
-            self.unsent.retain(|later| {
-                let is_successor = later.key == sent.delivery.key;
-                self.completed
-                    .extend(is_successor.then_some((later.id, Outcome::Unavailable)));
-                !is_successor
-            });
-        }
-    }
-
-    fn fail(&self, sent: &InFlight, outcome: Outcome, reason: Reason) {
-        if let Some((requests, correlation)) =
-            self.replies.as_ref().zip(sent.correlation.as_deref())
-        {
-            requests.remove(correlation);
-        }
-        self.writer.sink.fail(sent.delivery.id, outcome, reason);
+        self.driver.fail(&sent.delivery, outcome, reason);
     }
 
     /// Completes every message that is still outstanding when the link ends. If a message may have
     /// ended the link, returns `Interrupted` instead of the error, because the broker is healthy.
     fn end(mut self, result: Result<ServeEnd, ClientError>) -> Result<ServeEnd, ClientError> {
         let now = Instant::now();
-        let metrics = &self.writer.metrics;
-        metrics.set_blocked(false, now);
-        let in_flight = gauge_value(self.in_flight.len());
-        metrics.status.in_flight().dec_by(in_flight);
-        self.writer.sink.complete(self.completed.drain(..));
-
-        let end = LinkEnd::new(result.as_ref().err(), &self.in_flight);
-        self.complete_outstanding(&end);
+        self.writer.metrics.set_blocked(false, now);
+        self.driver.flush();
+        let unsettled = Vec::from_iter(std::iter::from_fn(|| self.driver.in_flight.pop()));
+        let end = LinkEnd::new(result.as_ref().err(), &unsettled);
+        for (index, sent) in unsettled.iter().enumerate() {
+            let may_resend = self.writer.config.route.may_resend(&sent.delivery.envelope);
+            match end.outcome_of(index, may_resend) {
+                Some(outcome) => {
+                    let reason = self.writer.reason(&sent.data.subject, &end.detail);
+                    self.driver
+                        .fail(&sent.delivery, outcome, reason.or_remedy(end.remedy));
+                }
+                None => self.driver.interrupt(&sent.delivery),
+            }
+        }
+        self.driver.disconnected(if end.cause == EndCause::Lost {
+            ConnectionEnd::Lost
+        } else {
+            ConnectionEnd::Interrupted
+        });
         if let EndCause::Message(outcome) = &end.cause
-            && !self.in_flight.is_empty()
+            && !unsettled.is_empty()
         {
-            self.prepare_serial_sending(&end, outcome, now);
+            self.prepare_serial_sending(&end, outcome, &unsettled, now);
             return Ok(ServeEnd::Interrupted);
         }
         result
     }
 
-    fn complete_outstanding(&self, end: &LinkEnd) {
-        let writer = &*self.writer;
-        for (&id, sent) in &self.in_flight {
-            let may_resend = writer.config.route.may_resend(&sent.delivery.envelope);
-            match end.outcome_of(id, may_resend) {
-                Some(outcome) => {
-                    let reason = writer.reason(&sent.subject, &end.detail);
-                    self.fail(sent, outcome, reason.or_remedy(end.remedy));
-                }
-                None => writer.sink.interrupt([sent.delivery.id]),
-            }
-        }
-        let unsent = self.unsent.iter();
-        let outcomes = unsent.map(|delivery| (delivery.id, Outcome::Unavailable));
-        writer.sink.complete(outcomes);
-        if let Some(requests) = &self.replies {
-            requests.abandon();
-        }
-    }
-
     /// Makes the next link send one message at a time, because a message with this `outcome` may
     /// have ended this one.
-    fn prepare_serial_sending(&mut self, end: &LinkEnd, outcome: &Outcome, now: Instant) {
+    fn prepare_serial_sending(
+        &mut self,
+        end: &LinkEnd,
+        outcome: &Outcome,
+        unsettled: &[InFlight<Transfer>],
+        now: Instant,
+    ) {
         let writer = &mut *self.writer;
         writer.serial_remaining = SERIAL_MESSAGES;
         let Some(suspect) = end.suspect else {
@@ -566,18 +490,25 @@ impl SendingLink<'_> {
             writer.sink.retry_now();
         }
         if end.is_denial {
-            let subject = &self.in_flight[&suspect].subject;
+            let subject = &unsettled[suspect].data.subject;
             let reason = writer.reason(subject, &end.detail);
             writer.denied.record_denial(subject, reason, now);
         }
     }
 }
 
+/// Extends a delivery ID, which wraps around [AMQP10 2.8.10], to the token that is closest to
+/// `next_token`.
+fn token_of(id: u32, next_token: u64) -> u64 {
+    let distance = id.wrapping_sub(next_token as u32).cast_signed();
+    next_token.wrapping_add_signed(distance.into())
+}
+
 /// The end of a link, and what it says about the messages in flight.
 struct LinkEnd {
     cause: EndCause,
-    /// The delivery ID of the message that the error is about, if that is known.
-    suspect: Option<u32>,
+    /// The position of the unsettled message that the error is about, if that is known.
+    suspect: Option<usize>,
     /// Whether the error names a subject that the broker has denied.
     is_denial: bool,
     detail: String,
@@ -586,7 +517,7 @@ struct LinkEnd {
 
 impl LinkEnd {
     /// `error` is `None` if the gateway has ended the link.
-    fn new(error: Option<&ClientError>, in_flight: &BTreeMap<u32, InFlight>) -> Self {
+    fn new(error: Option<&ClientError>, in_flight: &[InFlight<Transfer>]) -> Self {
         let Some(error) = error else {
             return Self {
                 cause: EndCause::Gateway,
@@ -600,26 +531,26 @@ impl LinkEnd {
         // The error identifies a message only if it names a subject, or one message is in flight.
         let suspect = in_flight
             .iter()
-            .find(|(_, sent)| in_flight.len() == 1 || denied == Some(sent.subject.as_str()));
+            .position(|sent| in_flight.len() == 1 || denied == Some(sent.data.subject.as_str()));
         Self {
             cause: EndCause::of(error),
-            suspect: suspect.map(|(id, _)| *id),
+            suspect,
             is_denial: denied.is_some(),
             detail: error.to_string(),
             remedy: error.remedy(),
         }
     }
 
-    /// Returns the outcome of the message in flight with this delivery ID. `None` means that it was
+    /// Returns the outcome of the message in flight at this position. `None` means that it was
     /// only interrupted: it may have arrived, and the end does not count against it.
-    fn outcome_of(&self, id: u32, may_resend: bool) -> Option<Outcome> {
+    fn outcome_of(&self, index: usize, may_resend: bool) -> Option<Outcome> {
         match &self.cause {
             EndCause::Gateway => None,
             EndCause::Lost => Some(Outcome::Indeterminate),
             // These two outcomes make the route resend a message that may have arrived.
             EndCause::Outage | EndCause::Message(Outcome::Uncertain) if !may_resend => None,
             EndCause::Outage => Some(Outcome::Unavailable),
-            EndCause::Message(outcome) => match id.cmp(&self.suspect?) {
+            EndCause::Message(outcome) => match index.cmp(&self.suspect?) {
                 Ordering::Less => None,
                 Ordering::Equal => Some(outcome.clone()),
                 // The broker processed nothing after the message that it denied.
@@ -632,6 +563,14 @@ impl LinkEnd {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tokens_keep_increasing_when_delivery_ids_wrap_around() {
+        let wrap = 1 << 32;
+        assert_eq!(token_of(5, 3), 5);
+        assert_eq!(token_of(0, wrap - 1), wrap);
+        assert_eq!(token_of(u32::MAX, wrap + 2), wrap - 1);
+    }
 
     #[test]
     fn subject_in_an_address_is_percent_encoded() {

@@ -5,49 +5,53 @@
 //! reply instead, so that has the same value. An ID that the requester chose must never match: anyone
 //! who guesses it could reply.
 
-use std::collections::HashMap;
-
 use parking_lot::Mutex;
-use weida_engine::{Completer, DeliveryId};
+use tokio::time::Instant;
+use weida_engine::sink::{PendingReplies, PendingReply, RequestId};
 
 use crate::amqp10::codec::{Message, Value};
 use crate::amqp10::routes::mapping::{to_outcome, to_text};
-use crate::text::random_id;
+use crate::text::{correlation_id, random_id, request_id};
 
-/// The smallest number of requests at which those that timed out are removed.
-const MIN_SWEEP_THRESHOLD: usize = 256;
+/// Gives a request a reply address and a new correlation ID, which also replaces its message ID.
+pub(crate) fn address_request(request: &mut Message, reply_to: &str) -> RequestId {
+    let id = rand::random();
+    let properties = &mut request.properties;
+    properties.reply_to = Some(reply_to.into());
+    properties.correlation_id = Value::String(correlation_id(id));
+    properties.message_id = properties.correlation_id.clone();
+    id
+}
 
-/// The pending requests of one reply address. The table holds at most twice as many as its routes
-/// allow, because timed-out requests are removed in batches.
+/// Completes the request that `reply` belongs to, which `take` removes from its table. A request
+/// has the size limit of its reply. Returns `false` if none is open.
+pub(crate) fn complete_request(
+    reply: Message,
+    take: impl FnOnce(RequestId) -> Option<PendingReply<usize>>,
+) -> bool {
+    let id = request_id(&to_text(&reply.properties.correlation_id).0);
+    let Some(request) = id.and_then(take) else {
+        return false;
+    };
+    let outcome = to_outcome(reply, request.data);
+    request.complete(outcome);
+    true
+}
+
+/// The reply address of a listener, and its pending requests.
 #[derive(Debug)]
 pub(crate) struct PendingRequests {
     address: Box<str>,
-    table: Mutex<RequestTable>,
-}
-
-#[derive(Debug, Default)]
-struct RequestTable {
-    /// By correlation ID.
-    requests: HashMap<Box<str>, OpenRequest>,
-    sweep_at: usize,
-}
-
-#[derive(Debug)]
-struct OpenRequest {
-    completer: Completer,
-    id: DeliveryId,
-    max_reply_bytes: usize,
+    table: Mutex<PendingReplies<usize>>,
 }
 
 impl PendingRequests {
-    /// Creates the table of a listener, with a random reply address.
+    /// Creates a table with a random reply address.
     pub(crate) fn new() -> Self {
-        Self::with_address(format!("answer/{}", random_id()).into())
-    }
-
-    pub(crate) fn with_address(address: Box<str>) -> Self {
-        let table = Mutex::default();
-        Self { address, table }
+        Self {
+            address: format!("answer/{}", random_id()).into(),
+            table: Mutex::default(),
+        }
     }
 
     /// Returns the reply address.
@@ -55,61 +59,23 @@ impl PendingRequests {
         &self.address
     }
 
-    /// Records a request that is about to be sent, and sets its reply address and a new correlation
-    /// ID, which it returns. That also replaces the message ID.
+    /// Addresses and records a request that is about to be sent.
     pub(crate) fn register(
         &self,
-        request: &mut Message,
-        (completer, id): (Completer, DeliveryId),
-        max_reply_bytes: usize,
-    ) -> Box<str> {
-        let RequestTable { requests, sweep_at } = &mut *self.table.lock();
-        if requests.len() >= *sweep_at {
-            requests.retain(|_, request| request.completer.is_pending(request.id));
-            *sweep_at = MIN_SWEEP_THRESHOLD.max(2 * requests.len());
-        }
-        let correlation = random_id();
-        let properties = &mut request.properties;
-        properties.reply_to = Some(self.address.clone());
-        properties.correlation_id = Value::String(correlation.clone());
-        properties.message_id = properties.correlation_id.clone();
-        let request = OpenRequest {
-            completer,
-            id,
-            max_reply_bytes,
-        };
-        requests.insert(correlation.clone(), request);
-        correlation
+        message: &mut Message,
+        request: PendingReply<usize>,
+        now: Instant,
+    ) -> RequestId {
+        let id = address_request(message, &self.address);
+        let mut table = self.table.lock();
+        // The table needs no timer, because the routes end their requests by themselves.
+        table.expire(now);
+        table.insert(id, request);
+        id
     }
 
-    /// Forgets a request that will get no reply.
-    pub(crate) fn remove(&self, correlation: &str) {
-        self.table.lock().requests.remove(correlation);
-    }
-
-    /// Completes the request that `reply` belongs to. Returns `false` if none is open.
-    pub(crate) fn complete(&self, reply: Message) -> bool {
-        let correlation = to_text(&reply.properties.correlation_id).0;
-        let Some(request) = self.table.lock().requests.remove(&*correlation) else {
-            return false;
-        };
-        let outcome = to_outcome(reply, request.max_reply_bytes);
-        request.completer.complete([(request.id, outcome)]);
-        true
-    }
-
-    /// Returns whether no requester is still waiting.
-    pub(crate) fn is_empty(&self) -> bool {
-        let table = self.table.lock();
-        let mut requests = table.requests.values();
-        !requests.any(|request| request.completer.is_pending(request.id))
-    }
-
-    /// Completes all requests as indeterminate, because the reply address is gone.
-    pub(crate) fn abandon(&self) {
-        for (_, request) in std::mem::take(&mut *self.table.lock()).requests {
-            let outcome = (request.id, weida_engine::Outcome::Indeterminate);
-            request.completer.complete([outcome]);
-        }
+    /// Takes out a request.
+    pub(crate) fn remove(&self, id: RequestId) -> Option<PendingReply<usize>> {
+        self.table.lock().remove(id)
     }
 }

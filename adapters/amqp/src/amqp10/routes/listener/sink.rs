@@ -21,6 +21,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
+use weida_engine::sink::{PendingReply, reply_deadline};
 use weida_engine::{
     AckOn, Completer, ComponentContext, ConnectionState, Delivery, DropCause, Outcome, Reason,
     Refusal, ReservedNames, RouteTableError, SinkHandle,
@@ -428,8 +429,8 @@ impl OutgoingAddress {
             DeliveryResult::Detached => (None, "the receiver detached without settling".to_owned()),
             DeliveryResult::Lost => (None, "the connection to the receiver was lost".to_owned()),
         };
-        if let Some((requests, correlation)) = message.request.take() {
-            requests.remove(&correlation);
+        if let Some((requests, id)) = message.request.take() {
+            requests.remove(id);
         }
         let (is_unprocessed, is_declined) = match state {
             Some(DeliveryState::Rejected(error)) => {
@@ -602,9 +603,10 @@ impl OutgoingAddress {
     ) -> Option<Bytes> {
         let mut request = Self::build_message(delivery, now)?;
         if let DeliveryOwner::Route { id, .. } = delivery.owner {
-            let owner = (self.completer.clone(), id);
-            let correlation = requests.register(&mut request, owner, max_reply_bytes);
-            delivery.request = Some((Arc::clone(requests), correlation));
+            let deadline = reply_deadline(&self.config.route, None, now);
+            let pending = PendingReply::new(self.completer.clone(), id, deadline, max_reply_bytes);
+            let request_id = requests.register(&mut request, pending, now);
+            delivery.request = Some((Arc::clone(requests), request_id));
         }
         Some(encode_message(&request))
     }

@@ -5,6 +5,7 @@ mod subscribers;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weida_engine::sink::RequestId;
 use weida_engine::store::StoreClock;
 use weida_engine::{DeliveryId, Envelope};
 
@@ -29,8 +30,8 @@ pub(crate) struct UnsettledDelivery {
     pub(super) return_count: u32,
     /// The clients that settled the message as `undeliverable-here`.
     pub(super) declined_by: Vec<u64>,
-    /// The table and correlation ID of a request that was sent.
-    pub(super) request: Option<(Arc<PendingRequests>, Box<str>)>,
+    /// The table and the ID of a request that was sent.
+    pub(super) request: Option<(Arc<PendingRequests>, RequestId)>,
 }
 
 /// The party that redelivers a message if its receiver does not accept it.
