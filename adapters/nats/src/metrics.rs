@@ -1,7 +1,5 @@
 //! The `weida_gateway_nats_*` metrics.
 
-use std::sync::atomic::{AtomicI64, Ordering};
-
 use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::metrics::{Counter, MetricsScope};
 
@@ -42,7 +40,6 @@ weida_engine::metrics! {
 #[derive(Debug, Clone)]
 pub(crate) struct BrokerMetrics {
     pub(crate) status: BrokerStatus,
-    pub(crate) in_flight: InFlightShare,
     pub(crate) published: Counter,
     pub(crate) duplicates: Counter,
     pub(crate) acked: Counter,
@@ -65,7 +62,6 @@ impl BrokerMetrics {
     /// Creates the series in `scope`, which has the `broker` label.
     pub(crate) fn new(scope: &MetricsScope, status: BrokerStatus) -> Self {
         Self {
-            in_flight: InFlightShare::new(status.clone()),
             status,
             published: scope.with_label("duplicate", "no").counter(&PUBLISH_ACKS),
             duplicates: scope.with_label("duplicate", "yes").counter(&PUBLISH_ACKS),
@@ -84,42 +80,5 @@ impl BrokerMetrics {
             reserved_headers_removed: scope.counter(&RESERVED_META_REMOVED),
             no_ack_subject: scope.counter(&NO_ACK_SUBJECT),
         }
-    }
-}
-
-/// One connection's share of the broker's `in_flight` gauge. A clone starts at zero, and dropping
-/// a share subtracts it.
-#[derive(Debug)]
-pub(crate) struct InFlightShare {
-    status: BrokerStatus,
-    counted: AtomicI64,
-}
-
-impl InFlightShare {
-    const fn new(status: BrokerStatus) -> Self {
-        let counted = AtomicI64::new(0);
-        Self { status, counted }
-    }
-
-    /// Sets the share. Only the connection's own task may call this.
-    pub(crate) fn set(&self, messages: usize) {
-        let messages = i64::try_from(messages).unwrap_or(i64::MAX);
-        let change = messages - self.counted.load(Ordering::Relaxed);
-        if change != 0 {
-            self.counted.store(messages, Ordering::Relaxed);
-            self.status.in_flight().inc_by(change);
-        }
-    }
-}
-
-impl Clone for InFlightShare {
-    fn clone(&self) -> Self {
-        Self::new(self.status.clone())
-    }
-}
-
-impl Drop for InFlightShare {
-    fn drop(&mut self) {
-        self.set(0);
     }
 }

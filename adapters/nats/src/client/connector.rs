@@ -104,7 +104,7 @@ impl<R: ConnectionHandler> Connector for HandlerConnector<R> {
             // not resend them yet.
             self.disconnected(open.url, &disconnect);
         }
-        self.handler.disconnected(&disconnect, &self.route.context);
+        self.handler.disconnected(&disconnect);
         disconnect.with_progress(opened.elapsed() >= STABLE_AFTER)
     }
 

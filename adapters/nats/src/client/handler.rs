@@ -48,7 +48,7 @@ pub(crate) trait ConnectionHandler: Send + 'static {
     fn set_state(&self, state: ConnectionState);
 
     /// Cleans up after a connection has ended. It is called even if `serve` was cancelled.
-    fn disconnected(&mut self, _disconnect: &Disconnect, _context: &ConnectionContext) {}
+    fn disconnected(&mut self, _disconnect: &Disconnect) {}
 }
 
 /// The metrics and shutdown signal of a handler, with helpers that process server notices.

@@ -6,26 +6,27 @@
 //! | `encode` | builds the subject and headers of a message |
 //! | `inbox` | the inbox for replies to publishes |
 //! | `lookup` | compares resent values with a bucket |
-//! | `outbox` | unsent and unconfirmed deliveries of a publisher |
 //! | `owners` | keeps messages out of other streams |
 //! | `publisher` | publishes to subjects, streams and buckets |
 //! | `stream` | handles the acknowledgements of a stream or bucket |
 //! | `requester` | sends requests and gets values from a bucket |
 //! | `resends` | keeps the newest message last when a stream discards duplicates |
+//! | `writer` | writes the messages of a publisher |
 
 mod bucket;
 mod encode;
 mod inbox;
 mod lookup;
-mod outbox;
 mod owners;
 mod publisher;
 mod requester;
 mod resends;
 mod stream;
+mod writer;
 
 use weida_engine::adapter::{ComponentContext, RouteEndSpec};
 use weida_engine::engine::{Ordering, RouteSettings, Unroutable};
+use weida_engine::metrics::Gauge;
 use weida_engine::{HeaderNames, Route, RouteTableError};
 
 use self::publisher::Publisher;
@@ -49,6 +50,8 @@ struct SinkSettings {
     is_two_way: bool,
     /// Maximum number of requests that await a reply.
     max_pending: usize,
+    /// The broker's gauge of unconfirmed messages.
+    in_flight: Gauge,
 }
 
 /// Attaches a sink to its route.
@@ -71,6 +74,7 @@ pub(crate) fn sink(
         is_ordered: spec.settings.ordering != Ordering::None,
         is_two_way: endpoint.config.is_two_way,
         max_pending: spec.max_pending_replies.max(spec.settings.max_in_flight),
+        in_flight: cx.status.in_flight().clone(),
     };
     let sink = cx.sink(&config.route.id)?;
     Ok(match &config.to {

@@ -234,6 +234,7 @@ mod tests {
             is_ordered: false,
             is_two_way: false,
             max_pending: 1,
+            in_flight: weida_engine::metrics::Gauge::default(),
         };
         let mut encoder = MessageEncoder::new(&NatsOptions::default(), &sink);
         let (subject, headers) = encoder.encode(envelope)?;

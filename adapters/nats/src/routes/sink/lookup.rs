@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida_engine::{Delivery, DeliveryId, Envelope, Outcome, Resent};
 
-use super::outbox::Outbox;
+use super::writer::Writer;
 use crate::client::{Connection, StoredMessage, parse_response};
 use crate::codec::{HeaderList, PublishRef, Subject};
 use crate::routes::kv::{self, KeyChange};
@@ -48,11 +48,13 @@ impl Lookups {
     pub(super) fn must_wait(
         &mut self,
         index: usize,
-        outbox: &mut Outbox,
+        writer: &mut Writer,
         connection: &mut Connection,
         reply: (&Subject, u64),
     ) -> bool {
-        let (Some(subject), Some(delivery)) = (&self.get_subject, outbox.unsent.get(index)) else {
+        let driver = &writer.driver;
+        let (Some(subject), Some(delivery)) = (&self.get_subject, driver.unsent().get(index))
+        else {
             return false;
         };
         let envelope = &*delivery.envelope;
@@ -63,14 +65,11 @@ impl Lookups {
             return state.is_some();
         }
         // The lookup must see the earlier writes.
-        if outbox
-            .in_flight
-            .iter()
-            .any(|message| message.key == delivery.key)
-        {
+        let mut in_flight = driver.in_flight.iter();
+        if in_flight.any(|message| message.delivery.key == delivery.key) {
             return true;
         }
-        let Some(key) = outbox.encoder.stored_subject(&delivery.envelope) else {
+        let Some(key) = writer.encoder.stored_subject(&delivery.envelope) else {
             return false;
         };
         let query = json!({ "last_by_subj": key }).to_string();
@@ -87,7 +86,7 @@ impl Lookups {
     }
 
     /// Handles a response to the inbox. Returns `false` if it does not belong to a lookup.
-    pub(super) fn on_response(&mut self, token: u64, payload: &[u8], outbox: &mut Outbox) -> bool {
+    pub(super) fn on_response(&mut self, token: u64, payload: &[u8], writer: &mut Writer) -> bool {
         let mut states = self.states.iter_mut();
         let found = states.find(|(_, state)| state.is_some_and(|(other, _)| other == token));
         let Some((&id, state)) = found else {
@@ -95,13 +94,16 @@ impl Lookups {
         };
         *state = None;
         let stored = StoredMessage::from_response(parse_response(payload));
-        let index = outbox.unsent.iter().position(|delivery| delivery.id == id);
+        let mut unsent = writer.driver.unsent().iter();
+        let index = unsent.position(|delivery| delivery.id == id);
         let (Ok(stored), Some(index)) = (stored, index) else {
             return true;
         };
-        let delivery = &mut outbox.unsent[index];
+        let Some(delivery) = writer.driver.unsent_mut(index) else {
+            return true;
+        };
         let is_resent = Resent::of(&delivery.envelope).is_some();
-        match compare(&delivery.envelope, stored.as_ref(), self.is_two_way) {
+        let is_delivered = match compare(&delivery.envelope, stored.as_ref(), self.is_two_way) {
             Comparison::Needed => {
                 let is_timed = two_way_time(&delivery.envelope, self.is_two_way).is_some();
                 if is_timed && delivery.attempt < MAX_CONFLICTS {
@@ -115,25 +117,29 @@ impl Lookups {
                 return true;
             }
             // The source remembers the keys that it has delivered.
-            Comparison::Present if !is_resent => outbox.delivered.push(id),
-            Comparison::Present | Comparison::Superseded => {
-                outbox.sink.complete([(id, Outcome::Filtered)]);
-            }
+            Comparison::Present => !is_resent,
+            Comparison::Superseded => false,
+        };
+        match writer.driver.take_unsent(index) {
+            Some(delivery) if is_delivered => writer.delivered(&delivery),
+            Some(delivery) => writer.driver.complete(&delivery, Outcome::Filtered),
+            None => {}
         }
-        outbox.unsent.remove(index);
         self.states.remove(&id);
         true
     }
 
-    /// Forgets the lookup of a written change. If the write is conditional, returns the delivery to
-    /// send after a conflict.
-    pub(super) fn on_written(&mut self, mut delivery: Delivery) -> Option<Box<Delivery>> {
-        self.states.remove(&delivery.id)?;
-        delivery.envelope.headers.get(kv::REPLACES)?;
-        let envelope = Arc::make_mut(&mut delivery.envelope);
-        envelope.headers.retain(|name, _| name != kv::REPLACES);
-        delivery.attempt += 1;
-        Some(Box::new(delivery))
+    /// Forgets the lookup of a written change, and returns whether the write is conditional. If so,
+    /// it prepares `delivery` for another comparison after a conflict.
+    pub(super) fn on_written(&mut self, delivery: &mut Delivery) -> bool {
+        let is_conditional = self.states.remove(&delivery.id).is_some()
+            && delivery.envelope.headers.get(kv::REPLACES).is_some();
+        if is_conditional {
+            let envelope = Arc::make_mut(&mut delivery.envelope);
+            envelope.headers.retain(|name, _| name != kv::REPLACES);
+            delivery.attempt += 1;
+        }
+        is_conditional
     }
 
     pub(super) fn on_denied(&mut self, subject: &str) {
@@ -141,8 +147,9 @@ impl Lookups {
     }
 
     /// Ends the lookups that have timed out, and forgets those of messages that have left.
-    pub(super) fn on_tick(&mut self, outbox: &Outbox, now: Instant) {
-        let unsent: HashSet<_> = outbox.unsent.iter().map(|delivery| delivery.id).collect();
+    pub(super) fn on_tick(&mut self, writer: &Writer, now: Instant) {
+        let unsent = writer.driver.unsent().iter();
+        let unsent: HashSet<_> = unsent.map(|delivery| delivery.id).collect();
         self.states.retain(|id, state| {
             state.take_if(|(_, deadline)| *deadline <= now);
             unsent.contains(id)

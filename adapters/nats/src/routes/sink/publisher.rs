@@ -5,19 +5,18 @@
 //! before its `PONG`.
 
 use std::convert::Infallible;
-use std::pin::pin;
 use std::time::Duration;
 
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
-use tracing::{info, warn};
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::warn;
 use weida_engine::engine::RouteSettings;
 use weida_engine::{AckOn, ConnectionState, Delivery, DropCause, Outcome, SinkHandle};
 use weida_net::Disconnect;
 
 use super::SinkSettings;
 use super::inbox;
-use super::outbox::Outbox;
 use super::stream::{StreamOptions, StreamSession};
+use super::writer::{Writer, deny, ping_token};
 use crate::client::{
     Broker, Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, reason,
 };
@@ -30,13 +29,11 @@ const BATCH_SIZE: usize = 1024;
 const MAX_BUFFERED: usize = 65_536;
 /// Interval for checking a stream's unacknowledged publishes.
 const TICK: Duration = Duration::from_millis(250);
-/// Number of low bits in the token of a core publish that hold its position in the in-flight queue.
-/// The high bits hold the number of the `PING` that follows the publish.
-const POSITION_BITS: u32 = 20;
 
 /// The sink of a route that publishes.
 pub(crate) struct Publisher {
-    outbox: Outbox,
+    sink: SinkHandle,
+    writer: Writer,
     /// `None` for core subjects.
     stream: Option<StreamOptions>,
     /// Whether a core publish waits for its `PONG`.
@@ -60,7 +57,8 @@ enum Inbox {
 impl Publisher {
     pub(super) fn new(broker: &Broker, config: &SinkSettings, sink: SinkHandle) -> Self {
         Self {
-            outbox: Outbox::new(broker, config, sink),
+            writer: Writer::new(broker, config, sink.completer()),
+            sink,
             stream: StreamOptions::new(broker, config),
             needs_receipt: config.route.ack_on != AckOn::Sent,
             needs_subscriber: config.needs_subscriber,
@@ -76,7 +74,7 @@ impl Publisher {
 
     /// Returns whether the next core publish has to wait for [`open_inbox`](Self::open_inbox).
     fn awaits_inbox(&self) -> bool {
-        let next = self.outbox.unsent.front();
+        let next = self.writer.driver.unsent().front();
         matches!(self.inbox, Inbox::Unused) && next.is_some_and(|next| self.needs_subscriber(next))
     }
 
@@ -106,7 +104,7 @@ impl Publisher {
     ) -> Result<Infallible, Disconnect> {
         let mut stream = match &self.stream {
             Some(options) => {
-                Some(StreamSession::open(options, &mut self.outbox, connection, context).await?)
+                Some(StreamSession::open(options, &mut self.writer, connection, context).await?)
             }
             None => None,
         };
@@ -116,74 +114,52 @@ impl Publisher {
         }
         self.set_state(ConnectionState::Connected);
         if stream.as_ref().is_some_and(StreamSession::is_bucket) {
-            self.outbox.sink.request_resync();
+            self.sink.request_resync();
         }
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut stopped = pin!(context.stop.cancelled());
-        // Set when the publisher stops receiving messages and drains until `deadline`.
-        let mut draining: Option<Disconnect> = None;
-        let mut deadline = pin!(sleep(Duration::ZERO));
-        let uploads = connection
-            .progress()
-            .report_uploads(self.outbox.sink.completer());
-        let mut uploads = pin!(uploads);
-        let mut batch = Vec::new();
+        let progress = connection.progress();
+        self.writer
+            .driver
+            .connected(progress, &context.stop, context.drain);
         loop {
-            if self.handle_events(connection, &mut stream, context)? && draining.is_none() {
-                draining = Some(reason::LAME_DUCK);
-                deadline
-                    .as_mut()
-                    .reset(Instant::now() + connection.response_timeout);
+            if self.handle_events(connection, &mut stream, context)? {
+                let timeout = connection.response_timeout;
+                self.writer.driver.drain(reason::LAME_DUCK, timeout);
             }
             if !context.is_only_server && stream.as_ref().is_some_and(StreamSession::is_silent) {
                 // The server may be cut off from the rest of its cluster.
                 return Err(reason::silent("the stream stopped responding"));
             }
             match &mut stream {
-                Some(stream) => stream.send(&mut self.outbox, connection, &context.metrics),
+                Some(stream) => stream.send(&mut self.writer, connection, &context.metrics),
                 None => self.send_core(connection),
             }
-            if stream.is_none() && self.outbox.in_flight.is_empty() && self.awaits_inbox() {
+            let driver = &self.writer.driver;
+            if stream.is_none() && driver.in_flight.is_empty() && self.awaits_inbox() {
                 self.open_inbox(connection, context).await?;
                 continue;
             }
-            self.outbox.report(&context.metrics);
-            let buffered = self.outbox.len();
-            if let Some(disconnect) =
-                draining.take_if(|_| buffered == 0 && connection.buffered() == 0)
+            if let Some(disconnect) = driver.drained()
+                && connection.buffered() == 0
             {
                 connection.progress().finish();
-                return Err(disconnect);
+                return Err(disconnect.clone());
             }
-            let can_receive =
-                draining.is_none() && connection.is_writable() && buffered < MAX_BUFFERED;
+            let can_receive = connection.is_writable() && driver.len() < MAX_BUFFERED;
+            let room = if can_receive { BATCH_SIZE } else { 0 };
             let needs_tick = stream
                 .as_ref()
-                .is_some_and(|stream| stream.is_bucket() || buffered > 0);
-            let is_stopping = tokio::select! {
+                .is_some_and(|stream| stream.is_bucket() || !driver.is_empty());
+            tokio::select! {
                 biased;
-                () = &mut stopped, if draining.is_none() => true,
-                () = &mut deadline, if draining.is_some() => {
-                    info!(remaining = buffered, "drain timed out with unconfirmed messages");
-                    return Err(draining.unwrap_or(Disconnect::SHUTDOWN));
-                }
                 _ = tick.tick(), if needs_tick => {
                     if let Some(stream) = &mut stream {
-                        stream.on_tick(&mut self.outbox, connection);
+                        stream.on_tick(&mut self.writer, connection);
                     }
-                    false
                 }
-                never = &mut uploads => match never {},
-                exchanged = connection.drive_io() => exchanged.map(|()| false)?,
-                received = self.outbox.sink.recv_many(&mut batch, BATCH_SIZE), if can_receive => {
-                    self.outbox.unsent.extend(batch.drain(..));
-                    received.is_none()
-                }
-            };
-            if is_stopping {
-                draining = Some(Disconnect::SHUTDOWN);
-                deadline.as_mut().reset(Instant::now() + context.drain);
+                exchanged = connection.drive_io() => exchanged?,
+                waited = self.writer.driver.wait(&mut self.sink, room, None) => waited?,
             }
         }
     }
@@ -195,31 +171,30 @@ impl Publisher {
         stream: &mut Option<StreamSession>,
         context: &ConnectionContext,
     ) -> Result<bool, Disconnect> {
-        let outbox = &mut self.outbox;
+        let writer = &mut self.writer;
         let mut is_lame_duck = false;
         while let Some(event) = connection.next_event()? {
             match (event, &mut *stream) {
-                (Event::Message(reply), Some(stream)) => stream.on_reply(reply, outbox)?,
-                (Event::Message(reply), None) => on_core_reply(reply, outbox),
+                (Event::Message(reply), Some(stream)) => stream.on_reply(reply, writer)?,
+                (Event::Message(reply), None) => on_core_reply(reply, writer),
                 (Event::Pong(pong), Some(stream)) => stream.on_pong(pong),
                 (Event::Pong(pong), None) => {
-                    let read = outbox
-                        .in_flight
-                        .partition_point(|message| message.token >> POSITION_BITS <= pong);
-                    let read = outbox.in_flight.drain(..read);
-                    outbox.delivered.extend(read.map(|message| message.id));
+                    let unread = ping_token(pong + 1, 0);
+                    while let Some(message) = writer.driver.in_flight.pop_below(unread) {
+                        writer.delivered(&message.delivery);
+                    }
                 }
                 (Event::Notice(notice), stream) => {
                     is_lame_duck |= context.record(&notice).is_err();
                     match notice {
                         ServerNotice::PublishDenied(subject) => match stream {
                             Some(stream) => {
-                                outbox.deny(&subject);
+                                deny(&mut writer.driver, &subject);
                                 stream.on_denied(&subject);
                             }
                             // The permission may have been revoked in the middle of the batch, so
                             // all unconfirmed messages to this subject are failed.
-                            None => while outbox.deny(&subject) {},
+                            None => while deny(&mut writer.driver, &subject) {},
                         },
                         ServerNotice::SubscribeDenied { .. } => return Err(reason::NO_INBOX),
                         ServerNotice::LameDuck | ServerNotice::Other(_) => {}
@@ -233,49 +208,45 @@ impl Publisher {
     /// Writes unsent messages to core subjects while the write buffer has space.
     fn send_core(&mut self, connection: &mut Connection) {
         let ping = connection.next_ping();
-        let unconfirmed = self.outbox.in_flight.len();
+        let unconfirmed = self.writer.driver.in_flight.len();
         while connection.is_writable()
+            && !self.writer.driver.unsent().is_empty()
             && !self.awaits_inbox()
-            && let Some(delivery) = self.outbox.unsent.pop_front()
         {
+            let Some(delivery) = self.writer.driver.take_unsent(0) else {
+                continue;
+            };
             let needs_subscriber = self.needs_subscriber(&delivery);
             let inbox = match &self.inbox {
                 Inbox::Open(inbox) if needs_subscriber => Some(inbox),
                 Inbox::Open(_) | Inbox::Unused | Inbox::Denied => None,
             };
-            let outbox = &mut self.outbox;
-            let token = (ping << POSITION_BITS) | outbox.in_flight.len() as u64;
-            match outbox.write(connection, &delivery, inbox, token) {
-                Some(message) if self.needs_receipt || needs_subscriber => {
-                    outbox.in_flight.push_back(message)
+            let writer = &mut self.writer;
+            let token = ping_token(ping, writer.driver.in_flight.len());
+            match writer.write(connection, &delivery, inbox, token) {
+                Some(published) if self.needs_receipt || needs_subscriber => {
+                    writer.driver.in_flight.insert(token, delivery, published);
                 }
-                Some(message) => outbox.delivered.push(message.id),
+                Some(_) => writer.delivered(&delivery),
                 None => {}
             }
         }
-        if self.outbox.in_flight.len() > unconfirmed {
+        if self.writer.driver.in_flight.len() > unconfirmed {
             connection.ping();
         }
     }
 }
 
 /// Returns a message that had no subscriber to the route. The replies of subscribers are ignored.
-fn on_core_reply(reply: MessageRef<'_>, outbox: &mut Outbox) {
-    let in_flight = &mut outbox.in_flight;
+fn on_core_reply(reply: MessageRef<'_>, writer: &mut Writer) {
     if inbox::has_no_responders(reply)
         && let Some(token) = inbox::token(reply)
-        && let Ok(position) = in_flight.binary_search_by_key(&token, |message| message.token)
-        && let Some(message) = in_flight.remove(position)
+        && let Some(message) = writer.driver.in_flight.remove(token)
     {
-        let reason = format!(
-            "no responders for subject {}: it has no subscriber",
-            message.subject
-        );
-        outbox.return_to_route(
-            &message,
-            Outcome::Dropped(DropCause::NoSubscriber),
-            &reason.into(),
-        );
+        let subject = message.data.subject;
+        let reason = format!("no responders for subject {subject}: it has no subscriber");
+        let outcome = Outcome::Dropped(DropCause::NoSubscriber);
+        writer.driver.fail(&message.delivery, outcome, reason);
     }
 }
 
@@ -288,17 +259,17 @@ impl ConnectionHandler for Publisher {
         context: &ConnectionContext,
     ) -> Disconnect {
         let ended = self.run(&mut connection, context).await;
-        if !self.outbox.in_flight.is_empty() {
+        if !self.writer.driver.in_flight.is_empty() {
             connection.progress().give_up();
         }
         into_disconnect(ended)
     }
 
     fn set_state(&self, state: ConnectionState) {
-        self.outbox.sink.set_state(state);
+        self.sink.set_state(state);
     }
 
-    fn disconnected(&mut self, disconnect: &Disconnect, context: &ConnectionContext) {
-        self.outbox.abandon(disconnect, &context.metrics);
+    fn disconnected(&mut self, disconnect: &Disconnect) {
+        self.writer.disconnected(disconnect.connection_end());
     }
 }

@@ -5,21 +5,17 @@
 mod cbor;
 mod pending;
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::pin::pin;
-use std::time::Duration;
 
 use serde_json::json;
-use tokio::time::{Instant, sleep_until};
-use tracing::info;
-use weida_engine::{
-    ConnectionState, Delivery, DeliveryId, DropCause, Outcome, Refusal, SinkHandle,
-};
-use weida_net::Disconnect;
+use tokio::time::Instant;
+use weida_engine::sink::{InFlightShare, PendingReply, reply_deadline};
+use weida_engine::{ConnectionState, Delivery, DropCause, Outcome, Refusal, Route, SinkHandle};
+use weida_net::{Disconnect, SinkDriver};
 
-use self::pending::{Expected, PendingRequests};
+use self::pending::{Expected, Request};
 use super::encode::MessageEncoder;
+use super::writer::{Published, deny, ping_token};
 use super::{SinkSettings, inbox};
 use crate::client::{
     ApiError, Broker, Connection, ConnectionContext, ConnectionHandler, Event, RequestError,
@@ -28,9 +24,6 @@ use crate::client::{
 use crate::codec::{HeaderList, PublishRef, Subject};
 use crate::config::{ReplyPolicy, Target};
 use crate::routes::into_disconnect;
-
-/// Request timeout for routes that set none.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The sink of a request route.
 pub(crate) struct Requester {
@@ -41,20 +34,15 @@ pub(crate) struct Requester {
     get_subject: Option<String>,
     /// The API subject that returns the configuration of that bucket.
     info_subject: Option<Subject>,
-    timeout: Duration,
+    route: Route,
     inbox_prefix: Subject,
-    unsent: VecDeque<Delivery>,
-    pending: PendingRequests,
-    unconfirmed: VecDeque<OneWayMessage>,
+    /// Only one-way messages are in flight there, with [`ping_token`]s.
+    driver: SinkDriver<Published, Request>,
+    /// The token of the next request's reply subject.
+    next_token: u64,
+    /// Counts the pending requests among the broker's messages in flight.
+    pending_share: InFlightShare,
     max_pending: usize,
-}
-
-/// A one-way message that was written to the connection.
-struct OneWayMessage {
-    id: DeliveryId,
-    subject: Subject,
-    /// The number of the `PING` that follows it.
-    ping: u64,
 }
 
 impl Requester {
@@ -74,17 +62,19 @@ impl Requester {
             Target::Get { bucket } => format!("{api}.STREAM.INFO.KV_{bucket}").parse().ok(),
             _ => None,
         };
+        let mut driver = SinkDriver::new(sink.completer(), config.in_flight.clone());
+        driver.replies = pending::table(policy);
         Self {
             info_subject,
-            pending: PendingRequests::new(sink.completer(), policy),
+            driver,
+            next_token: 0,
+            pending_share: InFlightShare::new(config.in_flight.clone()),
             sink,
             encoder: MessageEncoder::new(&broker.nats, config),
             policy,
             get_subject,
-            timeout: config.route.timeout.unwrap_or(DEFAULT_TIMEOUT),
+            route: config.route.clone(),
             inbox_prefix: broker.nats.inbox_prefix.clone(),
-            unsent: VecDeque::new(),
-            unconfirmed: VecDeque::new(),
             max_pending: config.max_pending,
         }
     }
@@ -105,60 +95,40 @@ impl Requester {
             }
         }
         self.set_state(ConnectionState::Connected);
-        let mut stopped = pin!(context.stop.cancelled());
-        // Set when the sink stops receiving requests and waits for replies until the deadline.
-        let mut draining: Option<(Disconnect, Instant)> = None;
-        let mut timer = pin!(sleep_until(Instant::now()));
-        let uploads = connection.progress().report_uploads(self.sink.completer());
-        let mut uploads = pin!(uploads);
-        let mut batch = Vec::new();
+        self.driver
+            .connected(connection.progress(), &context.stop, context.drain);
         loop {
+            if self.handle_events(connection, context)? {
+                self.driver
+                    .drain(reason::LAME_DUCK, connection.response_timeout);
+            }
             let now = Instant::now();
-            if self.handle_events(connection, context)? && draining.is_none() {
-                draining = Some((reason::LAME_DUCK, now + connection.response_timeout));
-            }
-            self.pending.expire(now);
+            let unconfirmed = self.driver.in_flight.len();
             while connection.is_writable()
-                && let Some(delivery) = self.unsent.pop_front()
+                && let Some(delivery) = self.driver.next_unsent()
             {
-                if self.sink.end_if_unwanted(&delivery) {
-                    continue;
-                }
-                if let Err((outcome, reason)) = self.send(&delivery, connection, &inbox, now) {
-                    self.sink.fail(delivery.id, outcome, reason);
+                match self.send(&delivery, connection, &inbox, now) {
+                    Ok(Some(published)) => {
+                        let token = ping_token(connection.next_ping(), self.driver.in_flight.len());
+                        self.driver.in_flight.insert(token, delivery, published);
+                    }
+                    Ok(None) => {}
+                    Err((outcome, reason)) => self.driver.fail(&delivery, outcome, reason),
                 }
             }
-            if (self.unconfirmed.back()).is_some_and(|last| last.ping == connection.next_ping()) {
+            if self.driver.in_flight.len() > unconfirmed {
                 connection.ping();
             }
-            let remaining = self.pending.len() + self.unconfirmed.len() + self.unsent.len();
-            context.metrics.in_flight.set(remaining);
-            if let Some((disconnect, _)) = draining.take_if(|(_, at)| remaining == 0 || *at <= now)
-            {
-                if remaining > 0 {
-                    info!(remaining, "drain timed out with messages awaiting a reply");
-                }
-                return Err(disconnect);
+            let pending = self.driver.replies.len();
+            self.pending_share.set(pending);
+            if let Some(disconnect) = self.driver.drained() {
+                return Err(disconnect.clone());
             }
-            let until = draining.as_ref().map(|(_, until)| *until);
-            let deadline = self.pending.next_deadline().into_iter().chain(until).min();
-            if let Some(deadline) = deadline.filter(|deadline| *deadline != timer.deadline()) {
-                timer.as_mut().reset(deadline);
-            }
-            let capacity = self.max_pending.saturating_sub(remaining);
-            let is_stopping = tokio::select! {
+            let room = self.max_pending.saturating_sub(pending + self.driver.len());
+            tokio::select! {
                 biased;
-                () = &mut stopped, if draining.is_none() => true,
-                () = &mut timer, if deadline.is_some() => false,
-                never = &mut uploads => match never {},
-                exchanged = connection.drive_io() => exchanged.map(|()| false)?,
-                received = self.sink.recv_many(&mut batch, capacity), if draining.is_none() => {
-                    self.unsent.extend(batch.drain(..));
-                    received.is_none()
-                }
-            };
-            if is_stopping {
-                draining = Some((Disconnect::SHUTDOWN, Instant::now() + context.drain));
+                exchanged = connection.drive_io() => exchanged?,
+                waited = self.driver.wait(&mut self.sink, room, None) => waited?,
             }
         }
     }
@@ -172,17 +142,23 @@ impl Requester {
         let mut is_lame_duck = false;
         while let Some(event) = connection.next_event()? {
             match event {
-                Event::Message(reply) => self.pending.on_reply(reply, &context.metrics),
+                Event::Message(reply) => {
+                    pending::on_reply(&mut self.driver.replies, reply, &context.metrics)
+                }
                 Event::Pong(pong) => {
-                    let read = self.unconfirmed.partition_point(|sent| sent.ping <= pong);
-                    let read = self.unconfirmed.drain(..read);
-                    self.sink
-                        .complete(read.map(|sent| (sent.id, Outcome::Receipt)));
+                    let unread = ping_token(pong + 1, 0);
+                    while let Some(sent) = self.driver.in_flight.pop_below(unread) {
+                        self.driver.complete(&sent.delivery, Outcome::Receipt);
+                    }
                 }
                 Event::Notice(notice) => {
                     is_lame_duck |= context.record(&notice).is_err();
                     match notice {
-                        ServerNotice::PublishDenied(subject) => self.deny(&subject),
+                        ServerNotice::PublishDenied(subject) => {
+                            if !deny(&mut self.driver, &subject) {
+                                pending::deny(&mut self.driver.replies, &subject);
+                            }
+                        }
                         ServerNotice::SubscribeDenied { .. } => return Err(reason::NO_INBOX),
                         ServerNotice::LameDuck | ServerNotice::Other(_) => {}
                     }
@@ -192,31 +168,17 @@ impl Requester {
         Ok(is_lame_duck)
     }
 
-    /// Rejects a message to `subject`. The server sends one error for each denied publish.
-    fn deny(&mut self, subject: &str) {
-        let mut unconfirmed = self.unconfirmed.iter();
-        let position = unconfirmed.position(|sent| sent.subject.as_str() == subject);
-        let Some(sent) = position.and_then(|index| self.unconfirmed.remove(index)) else {
-            return self.pending.deny(subject);
-        };
-        let reason = format!("Permissions Violation for Publish to {subject:?}");
-        self.sink
-            .fail(sent.id, Outcome::Dropped(DropCause::NotAuthorized), reason);
-    }
-
-    /// Writes a request to the connection, or returns its outcome and the reason.
+    /// Writes a message to the connection. A request is then pending, and a one-way message is
+    /// returned.
     fn send(
         &mut self,
         delivery: &Delivery,
         connection: &mut Connection,
         inbox: &Subject,
         now: Instant,
-    ) -> Result<(), (Outcome, String)> {
+    ) -> Result<Option<Published>, (Outcome, String)> {
         let envelope = &*delivery.envelope;
-        let latest = now + self.timeout;
-        let deadline = delivery
-            .deadline
-            .map_or(latest, |deadline| deadline.min(latest));
+        let deadline = reply_deadline(&self.route, delivery.deadline, now);
         let (mut subject, mut headers) = self.encoder.encode(envelope)?;
         let (mut expected, window) = Expected::new(self.policy, envelope.accepts_several_replies);
         let mut payload = &envelope.payload[..];
@@ -237,7 +199,7 @@ impl Requester {
         let is_request = !envelope.is_one_way || self.get_subject.is_some();
         let publish = PublishRef {
             subject: &subject,
-            reply: is_request.then(|| (inbox, self.pending.next_token())),
+            reply: is_request.then_some((inbox, self.next_token)),
             headers,
             payload,
         };
@@ -246,17 +208,17 @@ impl Requester {
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
         if !is_request {
-            self.unconfirmed.push_back(OneWayMessage {
-                id: delivery.id,
+            return Ok(Some(Published {
                 subject,
-                ping: connection.next_ping(),
-            });
-            return Ok(());
+                is_conditional: false,
+            }));
         }
         let deadline = window.map_or(deadline, |window| deadline.min(now + window));
-        self.pending
-            .insert(delivery.id, subject, expected, deadline);
-        Ok(())
+        let request = Request { subject, expected };
+        let request = PendingReply::new(self.sink.completer(), delivery.id, deadline, request);
+        self.driver.replies.insert(self.next_token.into(), request);
+        self.next_token += 1;
+        Ok(None)
     }
 }
 
@@ -275,14 +237,8 @@ impl ConnectionHandler for Requester {
         self.sink.set_state(state);
     }
 
-    fn disconnected(&mut self, _: &Disconnect, context: &ConnectionContext) {
-        context.metrics.in_flight.set(0);
-        self.pending.abandon();
-        let unconfirmed = self.unconfirmed.drain(..);
-        self.sink
-            .complete(unconfirmed.map(|sent| (sent.id, Outcome::Indeterminate)));
-        let unsent = self.unsent.drain(..);
-        self.sink
-            .complete(unsent.map(|delivery| (delivery.id, Outcome::Unavailable)));
+    fn disconnected(&mut self, disconnect: &Disconnect) {
+        self.pending_share.set(0);
+        self.driver.disconnected(disconnect.connection_end());
     }
 }

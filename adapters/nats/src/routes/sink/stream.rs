@@ -7,6 +7,7 @@ use async_nats::jetstream::ErrorCode;
 use serde_json::Value;
 use tokio::time::Instant;
 use weida_engine::engine::Ordering;
+use weida_engine::sink::InFlight;
 use weida_engine::{DropCause, Outcome, Reason, Refusal};
 use weida_net::Disconnect;
 
@@ -14,8 +15,8 @@ use super::SinkSettings;
 use super::bucket::BucketMonitor;
 use super::inbox::{self, INFO_TOKEN};
 use super::lookup::Lookups;
-use super::outbox::{InFlight, Outbox, stored_size};
 use super::owners::{Permission, SubjectOwners};
+use super::writer::{Published, Writer, stored_size};
 use crate::client::{
     ApiError, Broker, Connection, ConnectionContext, PubAck, RequestError, parse_pub_ack, reason,
 };
@@ -128,7 +129,7 @@ impl StreamSession {
     /// Subscribes to an inbox for the acknowledgements and reads the stream's state.
     pub(super) async fn open(
         options: &StreamOptions,
-        outbox: &mut Outbox,
+        writer: &mut Writer,
         connection: &mut Connection,
         context: &ConnectionContext,
     ) -> Result<Self, Disconnect> {
@@ -156,7 +157,7 @@ impl StreamSession {
             if info == Err(ApiError::Request(RequestError::Denied)) {
                 session.options.info_subject = None;
             }
-            session.on_info(&info, outbox)?;
+            session.on_info(&info, writer)?;
         }
         Ok(session)
     }
@@ -193,7 +194,7 @@ impl StreamSession {
     /// ordering key.
     pub(super) fn send(
         &mut self,
-        outbox: &mut Outbox,
+        writer: &mut Writer,
         connection: &mut Connection,
         metrics: &BrokerMetrics,
     ) {
@@ -212,18 +213,22 @@ impl StreamSession {
         let mut busy_keys: Option<HashSet<u64>> = None;
         // The ordering keys that wait for a lookup.
         let mut waiting_keys = HashSet::new();
-        let oldest = outbox.in_flight.front();
+        let oldest = writer.driver.in_flight.first();
         let may_pipeline = !oldest.is_some_and(|message| self.window.may_have_lost(message.token));
         let mut next = 0;
         while connection.is_writable()
-            && let Some(key) = outbox.unsent.get(next).map(|delivery| delivery.key)
+            && let Some(key) = writer
+                .driver
+                .unsent()
+                .get(next)
+                .map(|delivery| delivery.key)
         {
             let is_busy = busy_keys.as_ref().is_some_and(|busy| busy.contains(&key));
             if is_busy || waiting_keys.contains(&key) {
                 next += 1;
                 continue;
             }
-            match self.check(next, outbox, connection) {
+            match self.check(next, writer, connection) {
                 Permission::Publish => {}
                 Permission::Wait => {
                     waiting_keys.insert(key);
@@ -234,14 +239,14 @@ impl StreamSession {
                 Permission::OtherStream(other) => {
                     let reason = format!("the message's subject belongs to stream {other}");
                     let reason = Reason::from(reason).with_remedy(OTHER_STREAM_REMEDY);
-                    if let Some(delivery) = outbox.unsent.remove(next) {
+                    if let Some(delivery) = writer.driver.take_unsent(next) {
                         let rejected = Outcome::Refused(Refusal::Rejected);
-                        outbox.sink.fail(delivery.id, rejected, reason);
+                        writer.driver.fail(&delivery, rejected, reason);
                     }
                     continue;
                 }
             }
-            let delivery = &outbox.unsent[next];
+            let delivery = &writer.driver.unsent()[next];
             let prior = delivery.envelope.prior_guarantee.unwrap_or_default();
             let is_ordered = self.options.is_ordered || prior.ordering != Ordering::None;
             if !may_pipeline
@@ -249,7 +254,8 @@ impl StreamSession {
                 || busy_keys.is_some()
                 || !self.window.try_pipeline(stored_size(delivery))
             {
-                let keys = outbox.in_flight.iter().map(|message| message.key);
+                let in_flight = writer.driver.in_flight.iter();
+                let keys = in_flight.map(|message| message.delivery.key);
                 if !busy_keys
                     .get_or_insert_with(|| keys.collect())
                     .insert(delivery.key)
@@ -258,20 +264,29 @@ impl StreamSession {
                     continue;
                 }
             }
-            let Some(delivery) = outbox.unsent.remove(next) else {
-                break;
-            };
-            let mut written =
-                outbox.write(connection, &delivery, Some(&self.inbox), self.next_token);
-            self.next_token += 1;
-            if let (None, Some(busy_keys)) = (&written, &mut busy_keys) {
-                busy_keys.remove(&delivery.key);
+            if !self.write(next, writer, connection)
+                && let Some(busy_keys) = &mut busy_keys
+            {
+                busy_keys.remove(&key);
             }
-            if let (Some(lookups), Some(written)) = (&mut self.options.lookups, &mut written) {
-                written.conditional = lookups.on_written(delivery);
-            }
-            outbox.in_flight.extend(written);
         }
+    }
+
+    /// Takes out the unsent message at `index`, and returns whether it is now in flight.
+    fn write(&mut self, index: usize, writer: &mut Writer, connection: &mut Connection) -> bool {
+        let token = self.next_token;
+        self.next_token += 1;
+        if let Some(mut delivery) = writer.driver.take_unsent(index)
+            && let Some(mut published) =
+                writer.write(connection, &delivery, Some(&self.inbox), token)
+        {
+            if let Some(lookups) = &mut self.options.lookups {
+                published.is_conditional = lookups.on_written(&mut delivery);
+            }
+            writer.driver.in_flight.insert(token, delivery, published);
+            return true;
+        }
+        false
     }
 
     /// Returns whether the unsent message at `index` may be published, and starts its lookup if it
@@ -279,18 +294,20 @@ impl StreamSession {
     fn check(
         &mut self,
         index: usize,
-        outbox: &mut Outbox,
+        writer: &mut Writer,
         connection: &mut Connection,
     ) -> Permission<'_> {
         let reply = (&self.inbox, self.next_token);
         if let Some(lookups) = &mut self.options.lookups
-            && lookups.must_wait(index, outbox, connection, reply)
+            && lookups.must_wait(index, writer, connection, reply)
         {
             return Permission::Wait;
         }
         // A message without a valid subject is rejected when it is written.
         if let Some(owners) = &mut self.options.owners
-            && let Ok(subject) = outbox.encoder.subject(&outbox.unsent[index].envelope)
+            && let Ok(subject) = writer
+                .encoder
+                .subject(&writer.driver.unsent()[index].envelope)
         {
             return owners.check(subject.as_str(), connection, reply);
         }
@@ -301,28 +318,29 @@ impl StreamSession {
     pub(super) fn on_reply(
         &mut self,
         reply: MessageRef<'_>,
-        outbox: &mut Outbox,
+        writer: &mut Writer,
     ) -> Result<(), Disconnect> {
         match inbox::token(reply) {
-            Some(INFO_TOKEN) => self.on_info(&inbox::parse_info(reply), outbox)?,
-            Some(token) => self.on_response(token, reply, outbox),
+            Some(INFO_TOKEN) => self.on_info(&inbox::parse_info(reply), writer)?,
+            Some(token) => self.on_response(token, reply, writer),
             None => {}
         }
         Ok(())
     }
 
     /// Handles the response to a publish or a lookup.
-    fn on_response(&mut self, token: u64, reply: MessageRef<'_>, outbox: &mut Outbox) {
+    fn on_response(&mut self, token: u64, reply: MessageRef<'_>, writer: &mut Writer) {
         if let Some(lookups) = &mut self.options.lookups
-            && lookups.on_response(token, reply.payload, outbox)
+            && lookups.on_response(token, reply.payload, writer)
         {
             return;
         }
-        let position = outbox
-            .in_flight
-            .binary_search_by_key(&token, |message| message.token);
-        if let (Err(_), Some(owners)) = (position, &mut self.options.owners) {
-            return owners.on_response(token, reply.payload);
+        let in_flight = &mut writer.driver.in_flight;
+        if !in_flight.contains(token) {
+            if let Some(owners) = &mut self.options.owners {
+                owners.on_response(token, reply.payload);
+            }
+            return;
         }
         let result = if inbox::has_no_responders(reply) {
             Err(ApiError::Request(RequestError::NoResponders))
@@ -333,13 +351,13 @@ impl StreamSession {
         if result == Err(ApiError::Malformed) {
             return;
         }
-        if position == Ok(0) {
+        let is_oldest = in_flight
+            .first()
+            .is_some_and(|oldest| oldest.token == token);
+        if is_oldest {
             self.window.on_progress();
         }
-        let Some(mut message) = position
-            .ok()
-            .and_then(|index| outbox.in_flight.remove(index))
-        else {
+        let Some(message) = in_flight.remove(token) else {
             return;
         };
         if !matches!(result, Err(ApiError::Request(_))) {
@@ -348,27 +366,23 @@ impl StreamSession {
             self.is_api_unavailable = false;
         }
         match result {
-            Ok(ack) => self.on_ack(&message, &ack, position == Ok(0), outbox),
-            Err(error) => match message.conditional.take() {
-                Some(delivery)
-                    if error.is(ErrorCode::STREAM_WRONG_LAST_SEQUENCE)
-                        || error.is(ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT) =>
-                {
-                    outbox.unsent.push_front(*delivery);
-                }
-                _ => self.on_error(&message, &error, outbox),
-            },
+            Ok(ack) => self.on_ack(&message, &ack, is_oldest, writer),
+            Err(error) if message.data.is_conditional && is_conflict(&error) => {
+                writer.driver.put_back(message.delivery);
+            }
+            Err(error) => self.on_error(&message, &error, writer),
         }
     }
 
     fn on_ack(
         &mut self,
-        message: &InFlight,
+        message: &InFlight<Published>,
         ack: &PubAck<'_>,
         is_oldest: bool,
-        outbox: &mut Outbox,
+        writer: &mut Writer,
     ) {
-        let subject = message.subject.as_str();
+        let delivery = &message.delivery;
+        let subject = message.data.subject.as_str();
         if let Some(owners) = &mut self.options.owners {
             // A retry would only store the message there again.
             if ack.stream != owners.stream() {
@@ -379,9 +393,8 @@ impl StreamSession {
                 let reason = Reason::from(reason).with_remedy(OTHER_STREAM_REMEDY);
                 // The next ones are then kept out of that stream.
                 self.has_stale_subjects = true;
-                return outbox
-                    .sink
-                    .fail(message.id, Outcome::Refused(Refusal::Rejected), reason);
+                let rejected = Outcome::Refused(Refusal::Rejected);
+                return writer.driver.fail(delivery, rejected, reason);
             }
             self.has_stale_subjects |= owners.on_stored(subject);
         }
@@ -391,20 +404,20 @@ impl StreamSession {
         } else {
             self.stored += 1;
         }
-        if let Some(resends) = &mut outbox.resends
-            && resends.on_ack(message.key, message.message_id, ack, is_oldest)
+        if let Some(resends) = &mut writer.resends
+            && resends.on_ack(delivery.key, delivery.envelope.id, ack, is_oldest)
         {
             let stream = &self.options.name;
             let reason =
                 format!("{stream} has the message for subject {subject} before an older one");
-            return outbox.return_to_route(message, message.timeout_outcome(), &reason.into());
+            return writer.give_up(delivery, reason.into());
         }
-        outbox.delivered.push(message.id);
+        writer.delivered(delivery);
     }
 
-    fn on_error(&mut self, message: &InFlight, error: &ApiError, outbox: &mut Outbox) {
+    fn on_error(&mut self, message: &InFlight<Published>, error: &ApiError, writer: &mut Writer) {
         let stream = &self.options.name;
-        let subject = message.subject.as_str();
+        let subject = message.data.subject.as_str();
         let owners = self.options.owners.as_ref();
         let is_unlisted =
             self.lists_subjects && owners.is_some_and(|owners| owners.is_unlisted(subject));
@@ -436,19 +449,19 @@ impl StreamSession {
                 self.on_unanswered();
             }
             self.window.on_unavailable();
-            outbox.return_to_route(message, outcome, &reason);
+            writer.fail_unanswered(&message.delivery, outcome, reason);
         } else {
-            outbox.sink.fail(message.id, outcome, reason);
+            writer.driver.fail(&message.delivery, outcome, reason);
         }
     }
 
     fn on_info(
         &mut self,
         info: &Result<Value, ApiError>,
-        outbox: &mut Outbox,
+        writer: &mut Writer,
     ) -> Result<(), Disconnect> {
         if self.is_bucket() && self.monitor.on_info(info) {
-            outbox.sink.request_resync();
+            writer.driver.route().request_resync();
         }
         self.is_api_unavailable = *info == Err(ApiError::Request(RequestError::NoResponders));
         self.is_missing = info
@@ -462,7 +475,7 @@ impl StreamSession {
         }
         if info.is_some() {
             self.may_be_replicated = config["num_replicas"].as_u64() > Some(1);
-            outbox.encoder.set_bucket_config(config);
+            writer.encoder.set_bucket_config(config);
         }
         let subjects: Option<Vec<String>> = serde_json::from_value(config["subjects"].clone()).ok();
         self.lists_subjects = subjects.is_some();
@@ -472,12 +485,12 @@ impl StreamSession {
             let has_no_subjects = self.is_missing || is_copy;
             owners.set_own_subjects(subjects.or_else(|| has_no_subjects.then(Vec::new)));
         }
+        let messages = &writer.driver.in_flight;
         let in_flight = Capacity {
-            messages: outbox.in_flight.len() as u64,
-            bytes: outbox
-                .in_flight
+            messages: messages.len() as u64,
+            bytes: messages
                 .iter()
-                .map(|message| message.stored_size)
+                .map(|sent| stored_size(&sent.delivery))
                 .sum(),
         };
         let free = info.map_or(self.assumed_capacity, free_capacity);
@@ -508,9 +521,9 @@ impl StreamSession {
 
     /// Checks for publishes that the server has read but not acknowledged in time, and returns them
     /// to the route for a retry. Also polls the state of a bucket.
-    pub(super) fn on_tick(&mut self, outbox: &mut Outbox, connection: &mut Connection) {
+    pub(super) fn on_tick(&mut self, writer: &mut Writer, connection: &mut Connection) {
         if let Some(lookups) = &mut self.options.lookups {
-            lookups.on_tick(outbox, Instant::now());
+            lookups.on_tick(writer, Instant::now());
             if self.monitor.should_poll(Instant::now()) {
                 self.request_info(connection);
             }
@@ -518,7 +531,7 @@ impl StreamSession {
         if let Some(owners) = &mut self.options.owners {
             owners.on_tick(Instant::now());
         }
-        let Some(oldest) = outbox.in_flight.front().map(|message| message.token) else {
+        let Some(oldest) = writer.driver.in_flight.first().map(|message| message.token) else {
             return;
         };
         let next_ping = connection.next_ping();
@@ -531,20 +544,22 @@ impl StreamSession {
             Some(StallAction::Resend { below }) => {
                 self.window.on_unavailable();
                 self.on_unanswered();
-                let unacked = outbox
-                    .in_flight
-                    .partition_point(|message| message.token < below);
-                let unacked: Vec<_> = outbox.in_flight.drain(..unacked).collect();
-                for message in unacked {
+                while let Some(message) = writer.driver.in_flight.pop_below(below) {
                     let reason = format!(
                         "{} did not acknowledge the message for subject {} within {:?}",
-                        self.options.name, message.subject, self.timeout
+                        self.options.name, message.data.subject, self.timeout
                     );
-                    outbox.return_to_route(&message, message.timeout_outcome(), &reason.into());
+                    writer.give_up(&message.delivery, reason.into());
                 }
             }
         }
     }
+}
+
+/// Returns whether a conditional write has failed because its key has changed.
+fn is_conflict(error: &ApiError) -> bool {
+    error.is(ErrorCode::STREAM_WRONG_LAST_SEQUENCE)
+        || error.is(ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT)
 }
 
 /// Returns the possible causes of "no responders", and their remedies. A stream's subjects may have
