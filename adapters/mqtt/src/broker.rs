@@ -28,7 +28,7 @@ pub(crate) mod waiting_sinks;
 
 use std::sync::Arc;
 
-use self::replies::PendingReplies;
+use self::replies::GroupRequests;
 use self::router::Router;
 use self::session::Journal;
 use crate::metrics::ListenerMetrics;
@@ -37,7 +37,7 @@ use crate::metrics::ListenerMetrics;
 #[derive(Debug, Clone)]
 pub(crate) struct GroupHandle {
     pub(crate) router: Arc<Router>,
-    pub(crate) replies: Arc<PendingReplies>,
+    pub(crate) replies: Arc<GroupRequests>,
     pub(crate) journal: Arc<dyn Journal>,
     pub(crate) metrics: Arc<ListenerMetrics>,
 }

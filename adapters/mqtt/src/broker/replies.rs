@@ -2,13 +2,12 @@
 //!
 //! Only a session that received the request may reply, once, with the matching Correlation Data.
 
-use std::collections::HashMap;
-use std::sync::Arc;
-
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 use weida_engine::GatewayId;
+use weida_engine::sink::{PendingReplies, PendingReply, RequestId};
 
 use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::{Publish, ReasonCode, TopicName};
@@ -16,52 +15,22 @@ use crate::metrics::{Counter, RejectionCause};
 
 /// The pending requests of one listener group. Each route limits the number of its own requests.
 #[derive(Debug)]
-pub(crate) struct PendingReplies {
+pub(crate) struct GroupRequests {
     prefix: String,
-    pending: Mutex<HashMap<Box<str>, PendingRequest>>,
+    pending: Mutex<PendingReplies<ExpectedReply>>,
 }
 
+/// What the reply to a request must match.
 #[derive(Debug)]
-struct PendingRequest {
-    correlation: Bytes,
-    /// Sessions that received the request.
-    receivers: Vec<u64>,
-    sender: oneshot::Sender<Box<Publish>>,
-}
-
-/// A request that waits for its reply. Dropping it closes the request.
-#[derive(Debug)]
-pub(crate) struct PendingReply {
-    table: Arc<PendingReplies>,
-    token: Box<str>,
-    receiver: oneshot::Receiver<Box<Publish>>,
-}
-
-impl PendingReply {
-    /// Waits for the first valid reply.
-    pub(crate) async fn reply(mut self) -> Box<Publish> {
-        match (&mut self.receiver).await {
-            Ok(reply) => reply,
-            Err(_) => std::future::pending().await,
-        }
-    }
-}
-
-impl Drop for PendingReply {
-    fn drop(&mut self) {
-        self.table.pending.lock().remove(&self.token);
-    }
-}
-
-/// The Response Topic and Correlation Data of a request.
-#[derive(Debug)]
-pub(crate) struct ReplyAddress {
-    pub(crate) topic: TopicName,
+pub(crate) struct ExpectedReply {
     pub(crate) correlation: Bytes,
-    token: Box<str>,
+    /// Sessions that received the request.
+    pub(crate) receivers: Vec<u64>,
+    /// Keeps the request's sink from finishing its drain.
+    pub(crate) _open: TaskTrackerToken,
 }
 
-impl PendingReplies {
+impl GroupRequests {
     /// Creates an empty table.
     pub(crate) fn new(gateway: GatewayId) -> Self {
         Self {
@@ -70,82 +39,58 @@ impl PendingReplies {
         }
     }
 
-    /// Returns a random address for a request.
-    pub(crate) fn new_address(&self) -> Option<ReplyAddress> {
-        let token: Box<str> = format!("{:032x}", rand::random::<u128>()).into();
-        Some(ReplyAddress {
-            topic: TopicName::parse(&format!("{}{token}", self.prefix)).ok()?,
-            correlation: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()),
-            token,
-        })
-    }
-
-    /// Publishes a request and registers it. `publish` returns the sessions that received the
-    /// request. Returns `None` if no session did.
+    /// Publishes a request and registers it. `publish` gets a random Response Topic, and returns
+    /// `None` if no session received the request. This method then returns `false`.
     pub(crate) fn open(
-        self: &Arc<Self>,
-        address: ReplyAddress,
-        publish: impl FnOnce() -> Vec<u64>,
-    ) -> Option<PendingReply> {
+        &self,
+        publish: impl FnOnce(TopicName) -> Option<PendingReply<ExpectedReply>>,
+    ) -> bool {
+        let token: RequestId = rand::random();
+        let topic = TopicName::parse(&format!("{}{token:032x}", self.prefix));
         // Hold the lock during the fan-out, because a reply may arrive before it has finished.
         let mut pending = self.pending.lock();
-        let receivers = publish();
-        if receivers.is_empty() {
-            return None;
-        }
-        let (sender, receiver) = oneshot::channel();
-        let request = PendingRequest {
-            correlation: address.correlation,
-            receivers,
-            sender,
+        let Some(request) = topic.ok().and_then(publish) else {
+            return false;
         };
-        pending.insert(address.token.clone(), request);
-        Some(PendingReply {
-            table: Arc::clone(self),
-            token: address.token,
-            receiver,
-        })
+        pending.insert(token, request);
+        true
     }
 
-    /// Handles a reply from session `number`. `late` counts replies that no request is waiting for.
-    pub(crate) fn on_reply(
+    /// Times out the requests whose deadline has passed, and returns the next deadline.
+    pub(crate) fn expire(&self, now: Instant) -> Option<Instant> {
+        let mut pending = self.pending.lock();
+        pending.expire(now);
+        pending.next_deadline()
+    }
+
+    /// Takes out the request that session `number` has replied to, or returns the verdict on an
+    /// invalid reply. `late` counts replies that no request is waiting for.
+    pub(crate) fn take(
         &self,
         publish: &Publish,
         number: u64,
         late: &Counter,
-    ) -> PublishVerdict {
+    ) -> Result<PendingReply<ExpectedReply>, PublishVerdict> {
         let denied = PublishVerdict::Refused(PublishRejection {
             keeps_connection: true,
             ..PublishRejection::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
         });
         let topic = publish.topic.as_str();
         let Some(token) = topic.strip_prefix(&*self.prefix) else {
-            return denied;
+            return Err(denied);
         };
+        let token = RequestId::from_str_radix(token, 16).ok();
         let mut pending = self.pending.lock();
-        let Some(request) = pending.get(token) else {
+        let Some((token, request)) = token.and_then(|token| Some((token, pending.get_mut(token)?)))
+        else {
             late.add(1);
-            return PublishVerdict::NoSubscribers;
+            return Err(PublishVerdict::NoSubscribers);
         };
-        let message = &publish.properties.message;
-        let is_correlated = message.correlation_data.as_deref() == Some(&request.correlation[..]);
-        if !request.receivers.contains(&number) || !is_correlated {
-            return denied;
+        let expected = &request.data;
+        let correlation = publish.properties.message.correlation_data.as_ref();
+        if !expected.receivers.contains(&number) || correlation != Some(&expected.correlation) {
+            return Err(denied);
         }
-        let Some(request) = pending.remove(token) else {
-            return denied;
-        };
-        drop(pending);
-        let reply = Publish {
-            payload: Bytes::copy_from_slice(&publish.payload),
-            ..publish.clone()
-        };
-        match request.sender.send(Box::new(reply)) {
-            Ok(()) => PublishVerdict::Accepted,
-            Err(_) => {
-                late.add(1);
-                PublishVerdict::NoSubscribers
-            }
-        }
+        pending.remove(token).ok_or(denied)
     }
 }

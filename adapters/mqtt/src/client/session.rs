@@ -259,7 +259,6 @@ impl ClientSession {
                 self.endpoints.complete(pending, Outcome::Unavailable, None);
             }
         }
-        self.endpoints.sinks.return_unsent(Some(first));
         self.endpoints.sinks.flush();
     }
 
@@ -342,7 +341,7 @@ impl ClientSession {
             interrupted_qos2.insert((route, pending.message_id()), message.seq);
             Resend::Hold
         });
-        endpoints.sinks.return_unsent(None);
+        endpoints.sinks.return_unsent();
         // The next run sends the stored messages that their sources will not send again.
         let keeps_rows = close_reason.kind == DisconnectKind::Shutdown && !is_removed;
         if !keeps_rows {

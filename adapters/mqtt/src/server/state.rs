@@ -16,7 +16,7 @@ use weida_net::{PreparedTls, ServerTls};
 use super::ListenerTask;
 use crate::broker::GroupHandle;
 use crate::broker::acl::RecentRules;
-use crate::broker::replies::PendingReplies;
+use crate::broker::replies::GroupRequests;
 use crate::broker::router::{RetainedMessages, Router, ShareSettings};
 use crate::broker::session::{Journal, SessionTable};
 use crate::broker::store::OwnerlessQueues;
@@ -91,7 +91,7 @@ pub(super) struct ReloadTasks {
 struct ListenerGroup {
     name: Arc<str>,
     router: Arc<Router>,
-    replies: Arc<PendingReplies>,
+    replies: Arc<GroupRequests>,
     /// The metrics of the group's first listener.
     metrics: Arc<ListenerMetrics>,
     /// The shared subscription strategy of the group's first listener.
@@ -288,7 +288,7 @@ impl ServerState {
                 ListenerGroup {
                     name,
                     router: Arc::new(router),
-                    replies: Arc::new(PendingReplies::new(self.gateway)),
+                    replies: Arc::new(GroupRequests::new(self.gateway)),
                     metrics: Arc::clone(metrics),
                     share_strategy: listener.options.mqtt.share_strategy,
                 }

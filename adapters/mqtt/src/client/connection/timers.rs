@@ -59,7 +59,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.close_after_acks(CloseReason::new(DisconnectKind::Requested, reason));
         }
         self.check_backpressure();
-        self.session.endpoints.requests.expire(now);
+        self.session.endpoints.requests.pending.expire(now);
         if is_due(self.session.release_interrupted_at) {
             self.session.release_interrupted();
         }
@@ -221,7 +221,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             report_backpressure_at,
             self.closing.as_ref().map(|(at, _)| *at),
             self.session.release_interrupted_at,
-            self.session.endpoints.requests.next_deadline(),
+            self.session.endpoints.requests.pending.next_deadline(),
             self.session.endpoints.sources.blocked_until(),
             paused.then(|| self.now + PAUSED_POLL_INTERVAL),
         ];

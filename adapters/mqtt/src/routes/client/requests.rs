@@ -11,10 +11,11 @@
 //! The route's `ReplyPolicy` and the broker's access rules for our login decide which Response
 //! Topics a client can use.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use weida_engine::sink::{PendingReplies, PendingReply, RequestId};
 use weida_engine::{Completer, DeliveryId, GatewayId, Outcome};
 
 use crate::codec::{Publish, QoS, TopicFilter, TopicName, Utf8Bytes};
@@ -25,25 +26,15 @@ use crate::routes::topic::{REPLY_MARK, REPLY_PREFIX, VIA};
 pub(crate) const NEEDS_MQTT_5: &str =
     "request/reply needs MQTT 5, but the broker connection uses MQTT 3.1.1";
 
-/// The unguessable last level of the Response Topic of one of our requests.
-pub(crate) type RequestToken = u128;
-
-/// An outgoing request that waits for a reply from a client of the broker.
-struct PendingRequest {
-    completer: Completer,
-    id: DeliveryId,
-    correlation: [u8; 16],
-    deadline: Instant,
-}
-
 /// The open requests of one broker session. They survive reconnects and reloads.
 ///
 /// Each route's `max_pending_replies` limits the number of its requests.
 pub(crate) struct BrokerRequests {
     /// The start of our Response Topics. Topics that start with `$` belong to the broker.
     prefix: String,
-    pending: HashMap<RequestToken, PendingRequest>,
-    deadlines: BTreeSet<(Instant, RequestToken)>,
+    /// Our requests with their Correlation Data, by the unguessable last level of their Response
+    /// Topic.
+    pub(crate) pending: PendingReplies<[u8; 16]>,
     /// Replies to clients of the broker that have not been sent.
     replies: VecDeque<Publish>,
 }
@@ -52,8 +43,7 @@ impl BrokerRequests {
     pub(crate) fn new(gateway: GatewayId, connection: usize) -> Self {
         Self {
             prefix: format!("{REPLY_PREFIX}{gateway}/{connection}/"),
-            pending: HashMap::new(),
-            deadlines: BTreeSet::new(),
+            pending: PendingReplies::default(),
             replies: VecDeque::new(),
         }
     }
@@ -93,27 +83,16 @@ impl BrokerRequests {
         completer: Completer,
         id: DeliveryId,
         deadline: Instant,
-    ) -> RequestToken {
-        let (token, correlation): (RequestToken, [u8; 16]) = rand::random();
+    ) -> RequestId {
+        let (token, correlation): (RequestId, [u8; 16]) = rand::random();
         let message = &mut publish.properties.message;
         message.response_topic = TopicName::parse(&format!("{}{token:032x}", self.prefix)).ok();
         message.correlation_data = Some(Bytes::copy_from_slice(&correlation));
-        let request = PendingRequest {
-            completer,
-            id,
-            correlation,
-            deadline,
-        };
-        self.pending.insert(token, request);
-        self.deadlines.insert((deadline, token));
+        self.pending.insert(
+            token,
+            PendingReply::new(completer, id, deadline, correlation),
+        );
         token
-    }
-
-    /// Stops waiting for a reply. Returns the delivery, unless it has already been completed.
-    pub(crate) fn close(&mut self, token: RequestToken) -> Option<(Completer, DeliveryId)> {
-        let request = self.pending.remove(&token)?;
-        self.deadlines.remove(&(request.deadline, token));
-        Some((request.completer, request.id))
     }
 
     /// Returns whether `topic` is one of our Response Topics.
@@ -124,33 +103,21 @@ impl BrokerRequests {
     /// Completes the request that `reply` belongs to. Returns false if none is waiting.
     pub(crate) fn on_reply(&mut self, reply: &Publish) -> bool {
         let token = reply.topic.as_str().strip_prefix(&self.prefix);
-        let token = token.and_then(|token| RequestToken::from_str_radix(token, 16).ok());
-        let Some((token, request)) = token.and_then(|token| self.pending.get_key_value(&token))
-        else {
+        let token = token.and_then(|token| RequestId::from_str_radix(token, 16).ok());
+        let Some(token) = token else {
+            return false;
+        };
+        let Some(request) = self.pending.get_mut(token) else {
             return false;
         };
         let message = &reply.properties.message;
-        if message.correlation_data.as_deref() == Some(&request.correlation[..])
-            && let Some((completer, id)) = self.close(*token)
+        if message.correlation_data.as_deref() == Some(&request.data[..])
+            && let Some(request) = self.pending.remove(token)
         {
             let reply = to_reply(message, reply.payload.clone());
-            completer.complete([(id, Outcome::Reply(Box::new(reply)))]);
+            request.complete(Outcome::Reply(Box::new(reply)));
         }
         true
-    }
-
-    pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.deadlines.first().map(|(deadline, _)| *deadline)
-    }
-
-    /// Ends the requests whose deadline has passed. A client may have acted on them.
-    pub(crate) fn expire(&mut self, now: Instant) {
-        while let Some(&(deadline, token)) = self.deadlines.first()
-            && deadline <= now
-            && let Some((completer, id)) = self.close(token)
-        {
-            completer.complete([(id, Outcome::Indeterminate)]);
-        }
     }
 
     pub(crate) fn is_idle(&self) -> bool {

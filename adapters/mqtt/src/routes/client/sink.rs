@@ -6,15 +6,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::warn;
 use weida_engine::adapter::{DeniedTopics, TopicAccess};
+use weida_engine::metrics::Gauge;
+use weida_engine::sink::{Outbox, RequestId, empty_reply, reply_deadline};
 use weida_engine::{
-    ConnectionState, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome, Reason, Refusal,
-    Reply, Resent, RouteId, SinkHandle, Via,
+    ConnectionState, Delivery, DropCause, MessageId, Outcome, Reason, Refusal, Resent, RouteId,
+    SinkHandle, Via,
 };
 use weida_net::WakeFilter;
 
 use super::held::HeldValues;
 use super::permissions::AcceptedTopics;
-use super::requests::{BrokerRequests, NEEDS_MQTT_5, RequestToken};
+use super::requests::{BrokerRequests, NEEDS_MQTT_5};
 use super::resync_backoff::ResyncBackoff;
 use crate::broker::session::message::seconds_left;
 use crate::codec::{Publish, QoS, ReasonCode, TopicName};
@@ -30,8 +32,6 @@ const MAX_BATCH: usize = 128;
 const SUSPECT_AFTER_ATTEMPTS: u32 = 2;
 /// Mosquitto 2.0 closes the connection over a deeper topic.
 const MAX_TOPIC_LEVELS: usize = 200;
-/// How long a request waits for its reply if it has no deadline.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A close within this time after a denied message is the broker's reaction to it.
 pub(crate) const DENIAL_CLOSE_TIME: Duration = Duration::from_secs(1);
 
@@ -44,8 +44,8 @@ pub(crate) struct BrokerRouteSink {
     wakeup: WakeFilter,
     /// The QoS on this connection. `None` while the route cannot send.
     qos: Option<QoS>,
-    /// Outcomes that have not been reported to the route.
-    results: Vec<(DeliveryId, Outcome)>,
+    /// Its messages in flight are in the session, which keeps their packet identifiers.
+    outbox: Outbox<()>,
     /// The messages whose denial costs the connection, by [`Permission`].
     denied: DeniedTopics,
     /// Whether the route has been closed or has switched to another sink.
@@ -76,11 +76,11 @@ impl BrokerRouteSink {
     pub(crate) fn new(config: BrokerSink, handle: SinkHandle, denied: DeniedTopics) -> Self {
         Self {
             converter: PublishConverter::new(config.route.clone(), config.to.retain),
+            outbox: Outbox::new(handle.completer(), Gauge::default()),
             config,
             handle,
             wakeup: WakeFilter::default(),
             qos: None,
-            results: Vec::new(),
             denied,
             is_closed: false,
         }
@@ -100,6 +100,9 @@ impl BrokerRouteSink {
         }
         let receive = |cx: &mut Context<'_>| self.handle.poll_recv_many(cx, batch, max);
         self.is_closed = self.wakeup.poll(cx, receive) == Poll::Ready(None);
+        for delivery in batch.drain(..) {
+            self.outbox.push(delivery);
+        }
     }
 }
 
@@ -117,7 +120,7 @@ pub(crate) struct PendingDelivery {
     /// An index into [`BrokerSinks::sinks`], which does not change while a delivery is pending.
     sink: usize,
     delivery: Delivery,
-    request: Option<RequestToken>,
+    request: Option<RequestId>,
     /// Whether PUBACK with reason 0x10 means that the message was not delivered.
     needs_subscriber: bool,
     /// The topic's key in [`HeldValues`], if the message is retained.
@@ -187,16 +190,16 @@ pub(crate) fn outcome_of(reason: ReasonCode) -> Outcome {
 
 /// The routes that write to one connection, served round-robin.
 ///
-/// A delivery moves from its route into `batch`, and from there to the connection through
+/// A delivery moves from its route into its sink's outbox, and from there to the connection through
 /// [`next`](Self::next). The connection gives it back with [`complete`](Self::complete) or
 /// [`interrupt`](Self::interrupt). When the connection ends,
-/// [`return_unsent`](Self::return_unsent) must empty `batch`, because the next connection may
-/// renumber the sinks.
+/// [`return_unsent`](Self::return_unsent) must empty the outbox, because the next connection
+/// may renumber the sinks.
 pub(crate) struct BrokerSinks {
     sinks: Vec<BrokerRouteSink>,
-    /// The sink that `batch` came from.
+    /// The only sink that can have unsent deliveries.
     current: usize,
-    /// Deliveries that have not been sent, newest first.
+    /// Empty between calls.
     batch: Vec<Delivery>,
     /// The sinks that have unreported outcomes.
     dirty: Vec<usize>,
@@ -261,7 +264,7 @@ impl BrokerSinks {
 
     /// Removes the closed sinks, unless a delivery depends on the index of its sink.
     pub(crate) fn remove_closed(&mut self, has_requests: bool) {
-        if self.pending > 0 || !self.batch.is_empty() {
+        if self.pending > 0 || !self.is_idle() {
             return;
         }
         self.flush();
@@ -363,20 +366,19 @@ impl BrokerSinks {
         now: Instant,
     ) -> Option<(Publish, PendingDelivery)> {
         loop {
-            if self.batch.is_empty() {
+            if self.is_idle() {
                 self.receive(cx, capacity);
             }
             let sink = self.sinks.get(self.current)?;
-            let oldest = self.batch.last()?;
-            // The batch may have waited behind a full socket.
-            if sink.handle.is_paused() {
-                self.return_unsent(None);
+            if self.must_wait(sink.outbox.unsent().front()?, sink.qos, capacity) {
+                if !sink.handle.is_paused() {
+                    return None;
+                }
+                self.return_unsent();
+            }
+            let Some(delivery) = self.sinks[self.current].outbox.take_unsent(0) else {
                 continue;
-            }
-            if self.must_wait(oldest, sink.qos, capacity) {
-                return None;
-            }
-            let delivery = self.batch.pop()?;
+            };
             let Some(mut publish) = self.convert(&delivery, now) else {
                 continue;
             };
@@ -404,13 +406,9 @@ impl BrokerSinks {
     /// Gives a message the answer for which the broker would end the connection.
     fn deny(&mut self, pending: &PendingDelivery, reason: Reason, requests: &mut BrokerRequests) {
         let outcome = self.on_answer(pending, ReasonCode::NotAuthorized);
-        let is_retried = outcome == Outcome::Uncertain;
         self.complete(pending, outcome, Some(reason), requests);
         // A suspect that is not sent holds up nothing.
         self.is_suspect_pending = false;
-        if is_retried {
-            self.return_unsent(Some(pending));
-        }
     }
 
     /// Records that the broker has answered a message with Not Authorized.
@@ -450,7 +448,7 @@ impl BrokerSinks {
         let sink = &mut self.sinks[self.current];
         let Some(qos) = sink.qos else {
             // The sink was stopped after the batch was filled, as by `replies_subscribed`.
-            sink.handle.complete([(delivery.id, Outcome::Unavailable)]);
+            sink.outbox.complete(delivery, Outcome::Unavailable);
             return None;
         };
         let limits = ReceiverLimits {
@@ -462,7 +460,7 @@ impl BrokerSinks {
         let publish = match publish.and_then(check_depth) {
             Ok(publish) => publish,
             Err((outcome, reason)) => {
-                sink.handle.fail(delivery.id, outcome, reason);
+                sink.outbox.fail(delivery, outcome, reason);
                 return None;
             }
         };
@@ -496,13 +494,12 @@ impl BrokerSinks {
         publish: &mut Publish,
         requests: &mut BrokerRequests,
         now: Instant,
-    ) -> Option<RequestToken> {
+    ) -> Option<RequestId> {
         let sink = &self.sinks[self.current];
         if !sink.config.awaits_replies() || delivery.envelope.is_one_way {
             return None;
         }
-        let timeout = sink.config.route.timeout.unwrap_or(REPLY_TIMEOUT);
-        let deadline = delivery.deadline.unwrap_or(now + timeout);
+        let deadline = reply_deadline(&sink.config.route, delivery.deadline, now);
         // A later subscriber could not reply in time.
         publish.retain = false;
         publish.properties.message.message_expiry_secs = Some(seconds_left(deadline, now));
@@ -514,7 +511,7 @@ impl BrokerSinks {
         &mut self,
         delivery: Delivery,
         publish: &Publish,
-        request: Option<RequestToken>,
+        request: Option<RequestId>,
     ) -> PendingDelivery {
         self.pending += 1;
         self.is_suspect_pending = is_suspect(&delivery);
@@ -544,7 +541,7 @@ impl BrokerSinks {
         }
     }
 
-    /// Fills the batch from the next route that has messages.
+    /// Fills the outbox of the next route that has messages.
     fn receive(&mut self, cx: &Context<'_>, capacity: usize) {
         let count = self.sinks.len();
         // The current route comes last, so that a busy route cannot starve the others.
@@ -559,8 +556,7 @@ impl BrokerSinks {
             if max > 0 {
                 sink.receive(cx, &mut self.batch, max);
             }
-            if !self.batch.is_empty() {
-                self.batch.reverse();
+            if !sink.outbox.is_empty() {
                 self.current = index;
                 return;
             }
@@ -633,20 +629,19 @@ impl BrokerSinks {
                 // The reply completes the delivery.
                 (Some(_), Some(_)) => return,
                 // The route awaits no reply from the broker, but its requester needs one.
-                (Some(level), None) => outcome = confirmation(level),
+                (Some(_), None) => outcome = empty_reply(&outcome),
                 // The failure completes the delivery, so a reply or a timeout must not.
-                (None, Some(token)) => drop(requests.close(token)),
+                (None, Some(token)) => drop(requests.pending.remove(token)),
                 (None, None) => {}
             }
         }
-        let id = pending.delivery.id;
         match reason {
-            Some(reason) => sink.handle.fail(id, outcome, reason),
+            Some(reason) => sink.outbox.fail(&pending.delivery, outcome, reason),
             None => {
-                if sink.results.is_empty() {
+                sink.outbox.complete(&pending.delivery, outcome);
+                if self.dirty.last() != Some(&pending.sink) {
                     self.dirty.push(pending.sink);
                 }
-                sink.results.push((id, outcome));
             }
         }
     }
@@ -658,31 +653,20 @@ impl BrokerSinks {
         if let Some(key) = pending.held_key {
             self.held.forget(key);
         }
-        let completer = self.sinks[pending.sink].handle.completer();
-        completer.interrupt([pending.delivery.id]);
+        self.sinks[pending.sink].outbox.interrupt(&pending.delivery);
     }
 
-    /// Returns unsent deliveries to their route: all, or those that must not overtake `first`.
-    pub(crate) fn return_unsent(&mut self, first: Option<&PendingDelivery>) {
-        let Some(sink) = self.sinks.get(self.current) else {
-            return;
-        };
-        let current = self.current;
-        let returned = self.batch.extract_if(.., |delivery| {
-            first.is_none_or(|first| first.sink == current && first.delivery.key == delivery.key)
-        });
-        let results: Vec<_> = returned
-            .map(|delivery| (delivery.id, Outcome::Unavailable))
-            .collect();
-        // `batch` is newest first.
-        sink.handle.complete(results.into_iter().rev());
+    /// Returns the unsent deliveries to their route.
+    pub(crate) fn return_unsent(&mut self) {
+        if let Some(sink) = self.sinks.get_mut(self.current) {
+            sink.outbox.return_unsent();
+        }
     }
 
     /// Reports the recorded outcomes to the routes.
     pub(crate) fn flush(&mut self) {
         for index in self.dirty.drain(..) {
-            let sink = &mut self.sinks[index];
-            sink.handle.complete(sink.results.drain(..));
+            self.sinks[index].outbox.flush();
         }
     }
 
@@ -695,8 +679,9 @@ impl BrokerSinks {
         self.sinks.is_empty()
     }
 
-    pub(crate) const fn is_idle(&self) -> bool {
-        self.batch.is_empty()
+    pub(crate) fn is_idle(&self) -> bool {
+        let current = self.sinks.get(self.current);
+        current.is_none_or(|sink| sink.outbox.is_empty())
     }
 }
 
@@ -718,14 +703,6 @@ fn check_depth(publish: Publish) -> Result<Publish, (Outcome, Reason)> {
 /// Returns whether the message is suspected of ending the connections that carry it.
 const fn is_suspect(delivery: &Delivery) -> bool {
     delivery.attempt >= SUSPECT_AFTER_ATTEMPTS
-}
-
-/// Returns the empty reply of a route that only confirms the publish to its requester.
-fn confirmation(level: Level) -> Outcome {
-    Outcome::Reply(Box::new(Reply {
-        achieved: Some(level),
-        ..Reply::default()
-    }))
 }
 
 #[cfg(test)]

@@ -17,23 +17,26 @@ mod copies;
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use bytes::Bytes;
 use rustc_hash::FxHashMap;
-use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
+use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
+use weida_engine::sink::{PendingReply, reply_deadline};
 use weida_engine::{
-    AckOn, BoxFuture, ConnectionState, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome,
-    Reason, Reply, Resent, SinkHandle, Untrusted, remedy,
+    AckOn, ConnectionState, Delivery, DeliveryId, DropCause, Level, MessageId, Outcome, Reason,
+    Reply, Resent, SinkHandle, Untrusted, remedy,
 };
 
 use self::copies::CopySummary;
 use crate::broker::GroupHandle;
+use crate::broker::replies::ExpectedReply;
 use crate::broker::router::{PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::message::{Message, seconds_left};
 use crate::broker::session::{CommitWaiter, JournalToken, WakeList};
@@ -41,7 +44,7 @@ use crate::broker::settlement::{FanOutTracker, Settlement, SettlementStatus};
 use crate::broker::waiting_sinks::SinkWaker;
 use crate::codec::{MessageProperties, Publish, QoS, TopicName};
 use crate::config::{EgressRoute, Listener, QueueFull, ReplyMode};
-use crate::routes::headers::{is_routed, to_reply};
+use crate::routes::headers::is_routed;
 use crate::routes::outgoing::{PublishConverter, ReceiverLimits};
 
 /// Maximum number of messages received from the route at once.
@@ -79,7 +82,10 @@ pub(crate) struct Egress {
     /// Messages that were returned to the route while a slow or stalled subscriber has a copy.
     overdue: FxHashMap<MessageId, OverdueMessage>,
     overdue_check: Option<Pin<Box<Sleep>>>,
-    requests: FuturesUnordered<BoxFuture<'static, (DeliveryId, Outcome)>>,
+    /// Counts this route's requests in the group's table.
+    requests: TaskTracker,
+    /// Fires when the next request in that table may have expired.
+    expiry: Option<Pin<Box<Sleep>>>,
     /// Ordering keys whose messages were returned to the route in this round of polling, with the
     /// reason. Later messages with the same key are returned too, so that they do not overtake.
     blocked_keys: FxHashMap<u64, Reason>,
@@ -161,7 +167,8 @@ impl Egress {
             completed: Vec::new(),
             overdue: FxHashMap::default(),
             overdue_check: None,
-            requests: FuturesUnordered::new(),
+            requests: TaskTracker::new(),
+            expiry: None,
             blocked_keys: FxHashMap::default(),
             unroutable: HashMap::new(),
             has_consumers: None,
@@ -178,10 +185,14 @@ impl Egress {
         }
         stop.run_until_cancelled(poll_fn(|cx| self.poll_deliver(cx)))
             .await;
+        let requests = self.requests.clone();
+        requests.close();
+        let mut replied = pin!(requests.wait());
         let drained = poll_fn(|cx| {
             self.waker.register(cx.waker());
             self.resolve_set_aside();
             self.poll_in_flight(cx);
+            std::task::ready!(replied.as_mut().poll(cx));
             match self.in_flight() {
                 0 => Poll::Ready(()),
                 _ => Poll::Pending,
@@ -280,10 +291,11 @@ impl Egress {
         {
             self.completed.push((id, outcome));
         }
-        while !self.requests.is_empty()
-            && let Poll::Ready(Some(result)) = self.requests.poll_next_unpin(cx)
+        while let Some(timer) = &mut self.expiry
+            && timer.as_mut().poll(cx).is_ready()
         {
-            self.completed.push(result);
+            let next = self.shared.replies.expire(Instant::now());
+            self.expiry = next.map(|at| Box::pin(sleep_until(at)));
         }
         self.sink.complete(self.completed.drain(..));
     }
@@ -648,47 +660,47 @@ impl Egress {
     }
 
     /// Publishes a request. The first valid reply completes it.
-    fn request(&self, delivery: &Delivery, mut publish: Publish, now: Instant) {
-        let limit = now + self.config.route.timeout.unwrap_or_default();
-        let deadline = delivery.deadline.map_or(limit, |at| at.min(limit));
+    fn request(&mut self, delivery: &Delivery, mut publish: Publish, now: Instant) {
+        let deadline = reply_deadline(&self.config.route, delivery.deadline, now);
         publish.qos = QoS::AtLeastOnce;
         // A later subscriber could not reply any more.
         publish.retain = false;
         let topic = publish.topic.clone();
-        let GroupHandle {
-            router, replies, ..
-        } = &self.shared;
-        let pending = replies.new_address().and_then(|address| {
+        let is_received = self.shared.replies.open(|response_topic| {
+            let correlation = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
             let message: &mut MessageProperties = &mut publish.properties.message;
-            message.response_topic = Some(address.topic.clone());
-            message.correlation_data = Some(address.correlation.clone());
+            message.response_topic = Some(response_topic);
+            message.correlation_data = Some(correlation.clone());
             message.message_expiry_secs = Some(seconds_left(deadline, now));
-            replies.open(address, || {
-                let mut receivers = Vec::new();
-                let publication = PublishContext {
-                    receivers: Some(&mut receivers),
-                    ..PublishContext::default()
-                };
-                let make_message = || Arc::new(Message::new(publish, now));
-                router.publish(topic.as_bytes(), publication, make_message);
-                receivers
-            })
+            let mut receivers = Vec::new();
+            let publication = PublishContext {
+                receivers: Some(&mut receivers),
+                ..PublishContext::default()
+            };
+            let make_message = || Arc::new(Message::new(publish, now));
+            let router = &self.shared.router;
+            router.publish(topic.as_bytes(), publication, make_message);
+            if receivers.is_empty() {
+                return None;
+            }
+            let expected = ExpectedReply {
+                correlation,
+                receivers,
+                _open: self.requests.token(),
+            };
+            Some(PendingReply::new(
+                self.sink.completer(),
+                delivery.id,
+                deadline,
+                expected,
+            ))
         });
-        let id = delivery.id;
-        let Some(pending) = pending else {
+        if !is_received {
             let reason = format!("topic {:?}: no subscriber", Untrusted(topic.as_str()));
             let outcome = Outcome::Dropped(DropCause::NoSubscriber);
-            return self.sink.fail(id, outcome, reason);
-        };
-        self.requests.push(Box::pin(async move {
-            let outcome = match timeout_at(deadline, pending.reply()).await {
-                Ok(reply) => {
-                    Outcome::Reply(Box::new(to_reply(&reply.properties.message, reply.payload)))
-                }
-                // A responder may have acted on the request.
-                Err(_) => Outcome::Indeterminate,
-            };
-            (id, outcome)
-        }));
+            self.sink.fail(delivery.id, outcome, reason);
+        } else if (self.expiry.as_ref()).is_none_or(|timer| deadline < timer.deadline()) {
+            self.expiry = Some(Box::pin(sleep_until(deadline)));
+        }
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout, timeout_at};
 use weida_engine::adapter::RouteStats;
@@ -19,7 +20,7 @@ use weida_engine::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic}
 use self::events::ClientEvent;
 use self::route_input::{ClientMessage, RouteInput};
 use super::settle::publish_rejection;
-use crate::broker::replies::PendingReplies;
+use crate::broker::replies::GroupRequests;
 use crate::broker::router::{Router, Trie};
 use crate::broker::session::ConnectionHandle;
 use crate::broker::verdict::{PublishRejection, PublishVerdict};
@@ -61,7 +62,7 @@ pub(crate) struct IngressRoutes {
     filters: Trie<usize>,
     /// Whether a route has several filters, so that a topic can match it more than once.
     has_multi_filter_route: bool,
-    replies: Arc<PendingReplies>,
+    replies: Arc<GroupRequests>,
     router: Arc<Router>,
     metrics: Arc<ListenerMetrics>,
 }
@@ -69,7 +70,7 @@ pub(crate) struct IngressRoutes {
 impl IngressRoutes {
     pub(crate) fn new(
         routes: Vec<RouteSource>,
-        replies: Arc<PendingReplies>,
+        replies: Arc<GroupRequests>,
         router: Arc<Router>,
         metrics: Arc<ListenerMetrics>,
     ) -> Self {
@@ -292,11 +293,17 @@ impl SessionIngress {
 
     /// Handles a publish below `$reply/`, which can only be the reply to a pending request.
     pub(crate) fn handle_reply(&self, publish: &Publish) -> PublishVerdict {
-        self.routes.replies.on_reply(
-            publish,
-            self.client_handle.session().number(),
-            &self.routes.metrics.late_reply,
-        )
+        let number = self.client_handle.session().number();
+        let late = &self.routes.metrics.late_reply;
+        let request = match self.routes.replies.take(publish, number, late) {
+            Ok(request) => request,
+            Err(verdict) => return verdict,
+        };
+        // The payload would keep the connection's read buffer alive.
+        let payload = Bytes::copy_from_slice(&publish.payload);
+        let reply = headers::to_reply(&publish.properties.message, payload);
+        request.complete(Outcome::Reply(Box::new(reply)));
+        PublishVerdict::Accepted
     }
 
     /// Passes a publish to the matching routes. Each of them later reports one result for `serial`.
