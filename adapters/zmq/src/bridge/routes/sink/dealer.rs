@@ -10,18 +10,15 @@
 //! A REP socket echoes the first frame automatically; a ROUTER application must do so itself. The
 //! ID is random, so a worker can only reply to requests that it received.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use weida_engine::{
-    Completer, Delivery, DeliveryId, DropCause, Outcome, Refusal, Reply, ReplyQueues, ReplySender,
-};
+use weida_engine::sink::{PendingReplies, PendingReply, RequestId, reply_deadline};
+use weida_engine::{Delivery, DropCause, Outcome, Refusal, Reply};
 
 use crate::bridge::config::settings::SinkRoute;
 use crate::bridge::framing::cbor::MAX_FRAMES;
@@ -32,9 +29,6 @@ use crate::error::Error;
 use crate::message::Message;
 use crate::zmtp::Frames;
 
-/// The timeout of a request whose route has none.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-
 /// The number of most recently answered requests that may get further replies. ZeroMQ does not mark
 /// the last reply, and each of these requests may hold a stream to another gateway.
 const MAX_ANSWERED: usize = 128;
@@ -44,21 +38,13 @@ const MAX_ANSWERED: usize = 128;
 pub(crate) struct DealerSink {
     socket_context: Arc<SocketContext>,
     sinks: RouteOutputs,
-    /// Requests that await a reply, by request ID.
-    pending: HashMap<u64, PendingRequest>,
-    /// Requests that may get further replies, with their IDs, oldest first.
-    answered: VecDeque<(u64, PendingRequest, ReplySender)>,
-    reply_queues: ReplyQueues,
-    /// The deadlines of `pending` and `answered`.
-    deadlines: BTreeSet<(Instant, u64)>,
+    pending: PendingReplies<Request>,
 }
 
+/// What the socket remembers about a request.
 #[derive(Debug)]
-struct PendingRequest {
-    delivery: DeliveryId,
-    deadline: Instant,
+struct Request {
     route: Arc<SinkRoute>,
-    completer: Completer,
     envelope: Vec<Bytes>,
     accepts_several_replies: bool,
     _guard: Arc<()>,
@@ -69,10 +55,7 @@ impl DealerSink {
         Self {
             socket_context,
             sinks,
-            pending: HashMap::new(),
-            answered: VecDeque::new(),
-            reply_queues: ReplyQueues::default(),
-            deadlines: BTreeSet::new(),
+            pending: PendingReplies::with_max_answered(MAX_ANSWERED),
         }
     }
 
@@ -92,20 +75,14 @@ impl DealerSink {
         let mut stopped = pin!(stop.cancelled());
         loop {
             let can_send = self.pending.len() < max_pending;
-            let next_deadline = self.deadlines.first().copied();
+            let next_deadline = self.pending.next_deadline();
             tokio::select! {
                 () = &mut stopped => break,
                 reply = socket_context.recv() => match reply {
                     Some(reply) => self.handle_reply(&reply),
                     None => return,
                 },
-                id = wait_for_deadline(next_deadline) => {
-                    if let Some(request) = self.remove(id) {
-                        request.completer.complete([(request.delivery, Outcome::Indeterminate)]);
-                    } else if let Some(index) = self.find_answered(id) {
-                        self.forget_answered(index);
-                    }
-                }
+                () = wait_for_deadline(next_deadline) => self.pending.expire(Instant::now()),
                 route = socket_context.recv_deliveries(&mut self.sinks, &mut batch, 1),
                     if can_send =>
                 {
@@ -138,7 +115,7 @@ impl DealerSink {
             return;
         };
         let mut id = rand::random::<u64>();
-        while self.pending.contains_key(&id) {
+        while self.pending.get_mut(id.into()).is_some() {
             id = rand::random();
         }
         let envelope = if sink.config.frames.is_transparent() {
@@ -159,36 +136,15 @@ impl DealerSink {
             };
             return sink.handle.fail(delivery.id, outcome, error.to_string());
         }
-        let timeout = sink.config.route.timeout.unwrap_or(DEFAULT_TIMEOUT);
-        let deadline = delivery.deadline;
-        let deadline = deadline.unwrap_or_else(|| Instant::now() + timeout);
-        self.deadlines.insert((deadline, id));
-        let request = PendingRequest {
-            delivery: delivery.id,
-            deadline,
+        let deadline = reply_deadline(&sink.config.route, delivery.deadline, Instant::now());
+        let request = Request {
             route: Arc::clone(&sink.config),
-            completer: sink.handle.completer(),
             envelope,
             accepts_several_replies: delivery.envelope.accepts_several_replies,
             _guard: guard,
         };
-        self.pending.insert(id, request);
-    }
-
-    fn remove(&mut self, id: u64) -> Option<PendingRequest> {
-        let request = self.pending.remove(&id)?;
-        self.deadlines.remove(&(request.deadline, id));
-        Some(request)
-    }
-
-    fn find_answered(&self, id: u64) -> Option<usize> {
-        self.answered.iter().rposition(|(other, ..)| *other == id)
-    }
-
-    fn forget_answered(&mut self, index: usize) {
-        if let Some((id, request, _)) = self.answered.remove(index) {
-            self.deadlines.remove(&(request.deadline, id));
-        }
+        let request = PendingReply::new(sink.handle.completer(), delivery.id, deadline, request);
+        self.pending.insert(id.into(), request);
     }
 
     fn handle_reply(&mut self, reply: &Message) {
@@ -204,43 +160,35 @@ impl DealerSink {
     /// Passes a reply to its request. Returns `None` if no request accepts it.
     fn forward_reply(&mut self, frames: &[Bytes]) -> Option<()> {
         let (id, frames) = frames.split_first().filter(|(_, rest)| !rest.is_empty())?;
-        let id = u64::from_be_bytes(id[..].try_into().ok()?);
-        let Some(request) = self.remove(id) else {
-            let (_, request, sender) = &self.answered[self.find_answered(id)?];
-            let reply = self.read_reply(request, frames).ok()?;
-            return sender.send(reply).then_some(());
-        };
-        let completer = request.completer.clone();
-        let delivery = request.delivery;
-        let mut reply = self.read_reply(&request, frames);
-        if let Ok(first) = &mut reply
-            && request.accepts_several_replies
-        {
-            if self.answered.len() >= MAX_ANSWERED {
-                self.forget_answered(0);
+        let id = RequestId::from(u64::from_be_bytes(id[..].try_into().ok()?));
+        let request = self.pending.get_mut(id)?;
+        let max_bytes = self.socket_context.config.max_message_bytes;
+        let outcome = match request.data.read_reply(frames, max_bytes) {
+            Ok(reply) if request.data.accepts_several_replies => {
+                return self.pending.forward(id, reply).then_some(());
             }
-            self.deadlines.insert((request.deadline, id));
-            let sender = self.reply_queues.open(first);
-            self.answered.push_back((id, request, sender));
-        }
-        let outcome = reply.map_or_else(Outcome::Dropped, |reply| Outcome::Reply(Box::new(reply)));
-        completer.complete([(delivery, outcome)]);
+            Ok(reply) => Outcome::Reply(Box::new(reply)),
+            Err(_) if request.is_answered() => return None,
+            Err(cause) => Outcome::Dropped(cause),
+        };
+        self.pending.remove(id)?.complete(outcome);
         Some(())
     }
+}
 
+impl Request {
     /// Converts the frames after the request ID.
-    fn read_reply(&self, request: &PendingRequest, frames: &[Bytes]) -> Result<Reply, DropCause> {
+    fn read_reply(&self, frames: &[Bytes], max_bytes: usize) -> Result<Reply, DropCause> {
         let mut reply = Reply::default();
-        let body = frames.strip_prefix(&request.envelope[..]);
+        let body = frames.strip_prefix(&self.envelope[..]);
         let body = body.filter(|body| !body.is_empty()).unwrap_or_else(|| {
             let (envelope, body) = reply_envelope::split(frames);
             reply_envelope::write(envelope, &mut reply.headers);
             body
         });
-        let layout = &request.route.frames;
+        let layout = &self.route.frames;
         let parsed = layout.read_reply(body).map_err(|_| DropCause::BadPayload)?;
-        let limit = self.socket_context.config.max_message_bytes;
-        if parsed.payload.len() > limit || frames.len() >= MAX_FRAMES {
+        if parsed.payload.len() > max_bytes || frames.len() >= MAX_FRAMES {
             return Err(DropCause::TooLarge);
         }
         reply.payload = parsed.payload;
@@ -249,11 +197,10 @@ impl DealerSink {
     }
 }
 
-/// Waits for the deadline in `next` and returns its request ID. Stays pending if `next` is `None`.
-async fn wait_for_deadline(next: Option<(Instant, u64)>) -> u64 {
-    let Some((deadline, id)) = next else {
-        return std::future::pending().await;
-    };
-    sleep_until(deadline).await;
-    id
+/// Waits for `deadline`, or forever if it is `None`.
+async fn wait_for_deadline(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
 }
