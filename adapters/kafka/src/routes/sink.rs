@@ -1,15 +1,17 @@
 //! Writes a route's messages to Kafka with an idempotent producer.
 //!
 //! The library retries a batch for up to two minutes, and Kafka discards the copies. When it gives a
-//! batch up, it continues with the next one of the partition, which would break the order. So the
-//! [`Outbox`] passes it one batch per partition at a time.
+//! batch up, it continues with the next one of the partition, which would break the order. So
+//! [`Partitions`] passes it one batch per partition at a time.
 //!
 //! The library also retries a batch over which the broker closes the connection. The sink then
 //! replaces the producer, and the route finds out whether a record is a poison message.
 
 mod linger;
-mod outbox;
+mod partitions;
 
+use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,10 +24,10 @@ use weida_engine::adapter::status::BrokerState;
 use weida_engine::adapter::{ComponentContext, ComponentError, RouteEndSpec};
 use weida_engine::engine::Ordering;
 use weida_engine::{Delivery, DropCause, Outcome, Route, SinkHandle};
-use weida_net::{Disconnect, DisconnectKind, OpenConnection};
+use weida_net::{Disconnect, DisconnectKind, OpenConnection, SinkDriver};
 
 use self::linger::Linger;
-use self::outbox::{BatchResult, CLOSED_AT_BATCH, Outbox, Partitioning};
+use self::partitions::{BatchResult, CLOSED_AT_BATCH, Partitioning, Partitions};
 use super::ReportedState;
 use crate::client::inspect::{Inspection, Layout, inspect};
 use crate::client::producer::{Producer, Requests};
@@ -113,11 +115,16 @@ impl Sink {
         };
         let in_flight = link.status.broker().in_flight().clone();
         let completer = self.handle.completer();
-        let mut outbox = Outbox::new(completer, &self.route, self.partitioning, in_flight);
-        outbox.has_default_compression = self.compression.is_none();
-        let disconnect = self.write(client, &mut producers, &mut outbox, link).await;
+        let mut driver = SinkDriver::new(completer.clone(), in_flight.clone());
+        let mut partitions = Partitions::new(completer, &self.route, self.partitioning, in_flight);
+        partitions.has_default_compression = self.compression.is_none();
+        let Err(failure) = self
+            .write(client, &mut producers, &mut driver, &mut partitions, link)
+            .await;
+        // A failure during a drain only ends it early.
+        let disconnect = driver.draining().cloned().unwrap_or(failure);
         producers.close().await;
-        outbox.abandon(&disconnect);
+        partitions.abandon(&disconnect);
         disconnect
     }
 
@@ -142,115 +149,97 @@ impl Sink {
         &mut self,
         client: &Client,
         producers: &mut Producers,
-        outbox: &mut Outbox,
+        driver: &mut SinkDriver<()>,
+        partitions: &mut Partitions,
         link: OpenConnection<'_>,
-    ) -> Disconnect {
+    ) -> Result<Infallible, Disconnect> {
         let mut batches = FuturesUnordered::<SentBatch>::new();
         let mut inspection: Fuse<BoxFuture<'_, Inspection>> = Fuse::terminated();
-        let mut interruption = std::pin::pin!(link.interrupted());
-        let mut timer = std::pin::pin!(sleep_until(Instant::now()));
-        let mut deliveries = Vec::new();
-        let mut is_closed = false;
-        let mut ending = None;
+        let mut interruption = pin!(link.interrupted().fuse());
+        let mut timer = pin!(sleep_until(Instant::now()));
         let mut unreachable_since = None;
         let mut linger = Linger::new();
         loop {
             let mut is_due = false;
             tokio::select! {
                 biased;
-                disconnect = &mut interruption, if ending.is_none() => {
-                    ending = Some(disconnect);
-                    timer.as_mut().reset(Instant::now() + self.broker.close_timeout);
+                disconnect = &mut interruption => driver.drain(disconnect, self.broker.close_timeout),
+                () = &mut timer => {
+                    self.check_batches(partitions)?;
+                    is_due = true;
+                    timer.as_mut().reset(Instant::now() + REFRESH_INTERVAL);
                 }
-                () = &mut timer => match ending {
-                    Some(disconnect) => return disconnect,
-                    // Only closing the producer ends the library's retries.
-                    None if outbox.has_timed_out_batch(Instant::now()) => {
-                        let reason = "a batch was not confirmed within the route's timeout";
-                        return Disconnect::new(DisconnectKind::Requested, reason).route_only();
-                    }
-                    None if self.handle.is_paused() && outbox.has_batches() => {
-                        let reason = "the route was paused with an unconfirmed batch";
-                        return Disconnect::new(DisconnectKind::Requested, reason).route_only();
-                    }
-                    None => {
-                        is_due = true;
-                        timer.as_mut().reset(Instant::now() + REFRESH_INTERVAL);
-                    }
-                },
-                result = &mut inspection, if !inspection.is_terminated() => {
+                result = &mut inspection => {
                     if let Some((_, large)) = &producers.large {
                         large.follow_nodes_of(client);
                     }
-                    if let Err(end) = self.apply(result, outbox, &mut unreachable_since, link) {
-                        return ending.unwrap_or(end);
-                    }
+                    self.apply(result, partitions, &mut unreachable_since, link)?;
                 }
-                Some(result) = batches.next() => match result {
-                    Some(result) => outbox.finish(result),
-                    None => return ending.unwrap_or(CLOSED_AT_BATCH),
-                },
-                received = self.handle.recv_many(&mut deliveries, RECEIVE_BATCH),
-                    if !is_closed && ending.is_none() => is_closed = received.is_none(),
+                Some(result) = batches.next() => partitions.finish(result.ok_or(CLOSED_AT_BATCH)?),
+                waited = driver.wait(&mut self.handle, RECEIVE_BATCH, None) => waited?,
             }
-            if !is_closed && ending.is_none() {
-                let receive = || {
-                    if !is_closed && deliveries.len() < RECEIVE_BATCH {
-                        let more = self.handle.recv_many(&mut deliveries, RECEIVE_BATCH);
-                        is_closed = more.now_or_never() == Some(None);
-                    }
-                    deliveries.len()
-                };
-                linger.gather(receive).await;
-            }
-            // A batch that fails must find the later messages of its keys in the outbox.
-            for delivery in deliveries.drain(..) {
-                self.enqueue(delivery, outbox);
+            let receive = || {
+                if driver.len() < RECEIVE_BATCH {
+                    driver.try_receive(&mut self.handle, RECEIVE_BATCH);
+                }
+                driver.len()
+            };
+            linger.gather(receive).await;
+            // A batch that fails must find the later messages of its keys in its partition.
+            for delivery in driver.drain_unsent() {
+                self.enqueue(delivery, partitions);
             }
             // The batches of one request finish together, and so start together.
             while let Some(Some(result)) = batches.next().now_or_never() {
-                let Some(result) = result else {
-                    return ending.unwrap_or(CLOSED_AT_BATCH);
-                };
-                outbox.finish(result);
+                partitions.finish(result.ok_or(CLOSED_AT_BATCH)?);
             }
-            if inspection.is_terminated() && (is_due || outbox.has_unknown_topics()) {
-                let request = outbox.inspection(is_due, self.fixed_topic.as_ref());
+            if inspection.is_terminated() && (is_due || partitions.has_unknown_topics()) {
+                let request = partitions.inspection(is_due, self.fixed_topic.as_ref());
                 inspection = inspect(client, request).boxed().fuse();
             }
-            if outbox.is_compression_refused {
+            if partitions.is_compression_refused {
                 // A producer cannot change its compression, and must finish its batches first.
-                if outbox.has_batches() {
+                if partitions.has_batches() {
                     continue;
                 }
                 info!("broker refuses compressed batches; writing them uncompressed");
                 self.compression = Some(Compression::None);
-                outbox.has_default_compression = false;
-                outbox.is_compression_refused = false;
-                match Box::pin(self.open(client, link)).await {
-                    Ok(plain) => std::mem::replace(producers, plain).close().await,
-                    Err(disconnect) => return ending.unwrap_or(disconnect),
-                }
+                partitions.has_default_compression = false;
+                partitions.is_compression_refused = false;
+                let plain = Box::pin(self.open(client, link)).await?;
+                std::mem::replace(producers, plain).close().await;
             }
-            match self.send(producers, outbox, link).await {
-                Ok(sent) => batches.extend(sent),
-                Err(disconnect) => return ending.unwrap_or(disconnect),
-            }
-            if let Some(disconnect) = ending.take_if(|_| outbox.is_empty()) {
-                return disconnect;
+            batches.extend(self.send(producers, partitions, link).await?);
+            if let Some(disconnect) = driver.drained()
+                && partitions.is_empty()
+            {
+                return Err(disconnect.clone());
             }
         }
+    }
+
+    /// Fails if the producer holds a batch that must no longer be sent. Only closing the producer
+    /// ends the library's retries.
+    fn check_batches(&self, partitions: &Partitions) -> Result<(), Disconnect> {
+        let reason = if partitions.has_timed_out_batch(Instant::now()) {
+            "a batch was not confirmed within the route's timeout"
+        } else if self.handle.is_paused() && partitions.has_batches() {
+            "the route was paused with an unconfirmed batch"
+        } else {
+            return Ok(());
+        };
+        Err(Disconnect::new(DisconnectKind::Requested, reason).route_only())
     }
 
     /// Passes the next batch of each idle partition to a producer, as far as the line has room.
     async fn send(
         &self,
         producers: &mut Producers,
-        outbox: &mut Outbox,
+        partitions: &mut Partitions,
         link: OpenConnection<'_>,
     ) -> Result<Vec<SentBatch>, Disconnect> {
         let mut batches: Vec<SentBatch> = Vec::new();
-        while let Some(batch) = outbox.next_batch() {
+        while let Some(batch) = partitions.next_batch() {
             if batch.is_large && producers.large.is_none() {
                 producers.large = tokio::select! {
                     opened = Box::pin(self.open_large(link)) => Some(opened?),
@@ -280,7 +269,7 @@ impl Sink {
             }));
         }
         if !batches.is_empty() {
-            outbox.report_upload();
+            partitions.report_upload();
             producers.usual.flush();
             if let Some((producer, _)) = &producers.large {
                 producer.flush();
@@ -297,14 +286,14 @@ impl Sink {
         Ok((producer, client))
     }
 
-    fn enqueue(&self, delivery: Delivery, outbox: &mut Outbox) {
+    fn enqueue(&self, delivery: Delivery, partitions: &mut Partitions) {
         if let Some(topic) = &self.fixed_topic {
-            return outbox.push(topic, delivery);
+            return partitions.push(topic, delivery);
         }
         let envelope = &delivery.envelope;
         let name = self.route.destination_name(envelope, &INTERNAL_TOPICS);
         let (cause, reason) = match name {
-            Ok(name) if is_topic_name(&name) => return outbox.push(&name, delivery),
+            Ok(name) if is_topic_name(&name) => return partitions.push(&name, delivery),
             Ok(name) => (
                 DropCause::BadName,
                 format!("{name:?} is not a Kafka topic: {TOPIC_RULE}"),
@@ -324,7 +313,7 @@ impl Sink {
     fn apply(
         &mut self,
         inspection: Inspection,
-        outbox: &mut Outbox,
+        partitions: &mut Partitions,
         unreachable_since: &mut Option<Instant>,
         link: OpenConnection<'_>,
     ) -> Result<(), Disconnect> {
@@ -332,7 +321,8 @@ impl Sink {
             Ok(findings) => findings,
             Err(problem) => {
                 let waited = unreachable_since.get_or_insert_with(Instant::now).elapsed();
-                if needs_new_client(&problem) || !outbox.has_batches() || waited > KEEP_PRODUCER {
+                if needs_new_client(&problem) || !partitions.has_batches() || waited > KEEP_PRODUCER
+                {
                     return Err(problem);
                 }
                 let reason = Some(problem.to_reason());
@@ -354,14 +344,14 @@ impl Sink {
                     Err(missing) => problem = Some(missing.clone()),
                 }
             }
-            outbox.set_layout(name, layout)?;
+            partitions.set_layout(name, layout)?;
         }
         // The waiting keys show the reason. A route that is not connected would not read its spool.
-        if outbox.has_outage() {
+        if partitions.has_outage() {
             problem = problem.filter(needs_new_client);
         }
         if problem.is_none() {
-            outbox.report_upload();
+            partitions.report_upload();
         }
         self.report(problem.as_ref());
         problem.filter(needs_new_client).map_or(Ok(()), Err)

@@ -6,7 +6,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 use weida_engine::metrics::Gauge;
-use weida_engine::{Completer, Delivery, DeliveryPlan, Outcome, Reason, Refusal, Route};
+use weida_engine::sink::{ConnectionEnd, InFlight, Outbox};
+use weida_engine::{
+    Completer, Delivery, DeliveryId, DeliveryPlan, Outcome, Reason, Refusal, Route,
+};
 use weida_net::{Disconnect, DisconnectKind, Retry, Upload, Uploads};
 
 use crate::client::inspect::{Layout, Limits, Request};
@@ -54,10 +57,9 @@ pub(super) enum Partitioning {
     AsSource,
 }
 
-/// A message in the queue of a partition.
+/// What a partition remembers about a message of its batch.
 #[derive(Debug)]
-struct Queued {
-    delivery: Delivery,
+struct Sent {
     /// Whether Kafka has refused the message's time, so that it is sent with the current one.
     is_restamped: bool,
 }
@@ -93,11 +95,14 @@ struct TopicQueues {
     partitions: Vec<PartitionQueue>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct PartitionQueue {
-    waiting: VecDeque<Queued>,
-    /// The batch that the producer holds, and since when.
-    sent: Option<(Vec<Queued>, Instant)>,
+    /// Its messages in flight are the one batch that the producer holds.
+    outbox: Outbox<Sent>,
+    /// The unsent messages that were [restamped](Sent::is_restamped).
+    restamped: HashSet<DeliveryId>,
+    /// Since when the producer holds the batch.
+    sent_at: Option<Instant>,
     /// That batch's share of the line.
     upload: Option<Upload>,
     /// Why the partition takes no records. Its messages then wait in the route, and not in the
@@ -109,16 +114,31 @@ struct PartitionQueue {
 }
 
 impl PartitionQueue {
-    fn put_back(&mut self, batch: Vec<Queued>) {
-        for queued in batch.into_iter().rev() {
-            self.waiting.push_front(queued);
+    fn new(outbox: Outbox<Sent>) -> Self {
+        Self {
+            outbox,
+            restamped: HashSet::new(),
+            sent_at: None,
+            upload: None,
+            outage: None,
+            parts: Vec::new(),
+        }
+    }
+
+    fn put_back(&mut self, batch: Vec<InFlight<Sent>>) {
+        for message in batch.into_iter().rev() {
+            if message.data.is_restamped {
+                self.restamped.insert(message.delivery.id);
+            }
+            self.outbox.put_back(message.delivery);
         }
     }
 }
 
-/// The messages that a sink holds. The route's `max_in_flight` bounds them.
+/// The messages that a sink holds, with an outbox for each partition. The route's `max_in_flight`
+/// bounds them.
 #[derive(Debug)]
-pub(super) struct Outbox {
+pub(super) struct Partitions {
     completer: Completer,
     plan: DeliveryPlan,
     partitioning: Partitioning,
@@ -129,7 +149,7 @@ pub(super) struct Outbox {
     encoder: RecordEncoder,
     topics: HashMap<Arc<str>, TopicQueues>,
     /// The messages for topics that have yet to be looked up.
-    unknown: HashMap<Arc<str>, Vec<Delivery>>,
+    unknown: HashMap<Arc<str>, Outbox<Sent>>,
     /// The partitions that have waiting messages and no batch.
     ready: VecDeque<(Arc<str>, usize)>,
     /// The library sends all batches for a broker in one request, which has a fixed timeout.
@@ -142,7 +162,7 @@ pub(super) struct Outbox {
     in_flight: Gauge,
 }
 
-impl Outbox {
+impl Partitions {
     pub(super) fn new(
         completer: Completer,
         route: &Route,
@@ -177,9 +197,8 @@ impl Outbox {
     /// Returns whether the producer holds a message whose route's timeout has ended.
     pub(super) fn has_timed_out_batch(&self, now: Instant) -> bool {
         let queues = self.topics.values().flat_map(|topic| &topic.partitions);
-        let batches = queues.filter_map(|queue| queue.sent.as_ref());
-        let mut sent = batches.flat_map(|(sent, _)| sent);
-        sent.any(|queued| queued.delivery.timeout_at().is_some_and(|at| at <= now))
+        let mut sent = queues.flat_map(|queue| queue.outbox.in_flight.iter());
+        sent.any(|message| message.delivery.timeout_at().is_some_and(|at| at <= now))
     }
 
     pub(super) fn has_unknown_topics(&self) -> bool {
@@ -198,7 +217,9 @@ impl Outbox {
 
     pub(super) fn push(&mut self, name: &str, delivery: Delivery) {
         let Some(topic) = self.topics.get_mut(name) else {
-            return self.unknown.entry(name.into()).or_default().push(delivery);
+            let new_outbox = || Outbox::new(self.completer.clone(), self.in_flight.clone());
+            let outbox = self.unknown.entry(name.into()).or_insert_with(new_outbox);
+            return outbox.push(delivery);
         };
         let count = topic.partitions.len();
         let envelope = &delivery.envelope;
@@ -213,17 +234,14 @@ impl Outbox {
         };
         let queue = &mut topic.partitions[index];
         if let Some(reason) = &queue.outage {
-            return self
-                .completer
-                .fail(delivery.id, Outcome::Unavailable, reason.clone());
+            return queue
+                .outbox
+                .fail(&delivery, Outcome::Unavailable, reason.clone());
         }
-        if queue.waiting.is_empty() && queue.sent.is_none() {
+        if queue.outbox.is_empty() {
             self.ready.push_back((Arc::clone(&topic.name), index));
         }
-        queue.waiting.push_back(Queued {
-            delivery,
-            is_restamped: false,
-        });
+        queue.outbox.push(delivery);
     }
 
     /// Returns what to ask the cluster: about the unknown topics, and about all others if they are
@@ -235,8 +253,8 @@ impl Outbox {
         self.topics.retain(|name, topic| {
             let mut is_used = now < topic.used_at + TOPIC_LIFETIME || fixed.is_some();
             for (index, queue) in (0..).zip(&topic.partitions) {
-                is_used |= queue.sent.is_some() || !queue.waiting.is_empty();
-                let waited = queue.sent.as_ref().map(|(_, since)| now - *since);
+                is_used |= !queue.outbox.is_empty();
+                let waited = queue.sent_at.map(|since| now - since);
                 if waited >= Some(OVERDUE) {
                     request.stalled = Some((Arc::clone(name), index));
                 }
@@ -277,8 +295,9 @@ impl Outbox {
             (Ok(layout), _) => layout,
             (Err(problem), Some(_)) => return Err(problem),
             (Err(problem), None) => {
-                let waiting = self.unknown.remove(&name).unwrap_or_default();
-                self.fail_all(waiting, &problem.to_string().into());
+                if let Some(mut waiting) = self.unknown.remove(&name) {
+                    waiting.fail_unsent(&problem.to_string().into());
+                }
                 return Ok(());
             }
         };
@@ -300,10 +319,14 @@ impl Outbox {
             topic.batch_bytes = (limit - limit / 8).saturating_sub(128).min(MAX_BATCH_BYTES);
         }
         let partitions = layout.partitions.max(topic.partitions.len());
-        (topic.partitions).resize_with(partitions, PartitionQueue::default);
+        topic.partitions.resize_with(partitions, || {
+            PartitionQueue::new(Outbox::new(self.completer.clone(), self.in_flight.clone()))
+        });
         self.set_outages(&name, layout.unavailable);
-        for delivery in self.unknown.remove(&name).unwrap_or_default() {
-            self.push(&name, delivery);
+        if let Some(mut waiting) = self.unknown.remove(&name) {
+            for delivery in waiting.drain_unsent() {
+                self.push(&name, delivery);
+            }
         }
         Ok(())
     }
@@ -322,21 +345,17 @@ impl Outbox {
             };
             // A batch cannot be taken back from the producer. Nothing overtakes it, because the
             // partition's next batch waits for its outcome.
-            if let Some((sent, _)) = &queue.sent
-                && let Some(upload) = queue.upload.take()
-            {
+            if let Some(upload) = queue.upload.take() {
                 self.uploads.finish(upload, Instant::now());
                 self.large_upload.take_if(|large| *large == upload);
-                let ids = Vec::from_iter(sent.iter().map(|queued| queued.delivery.id));
+                let sent = queue.outbox.in_flight.iter();
+                let ids = Vec::from_iter(sent.map(|message| message.delivery.id));
                 self.completer.exempt_from_limits(&ids);
             }
-            for queued in queue.waiting.drain(..) {
-                self.completer
-                    .fail(queued.delivery.id, Outcome::Unavailable, reason.clone());
-            }
+            queue.outbox.fail_unsent(reason);
         }
         self.ready
-            .retain(|(other, index)| other != name || !topic.partitions[*index].waiting.is_empty());
+            .retain(|(other, index)| other != name || !topic.partitions[*index].outbox.is_empty());
         if has_recovered {
             self.completer.retry_now();
         }
@@ -360,19 +379,15 @@ impl Outbox {
             let topic = self.topics.get_mut(&name)?;
             let queue = &mut topic.partitions[index];
             let max_records = queue.parts.pop().unwrap_or(usize::MAX);
-            let capacity = queue.waiting.len().min(max_records);
-            let mut sent = Vec::with_capacity(capacity);
-            let mut records = Vec::with_capacity(capacity);
+            let mut records = Vec::with_capacity(queue.outbox.len().min(max_records));
             let mut bytes = 0;
             let mut estimated_bytes = 0;
             while records.len() < max_records
-                && let Some(queued) = queue.waiting.pop_front()
+                && let Some(delivery) = queue.outbox.next_unsent()
             {
-                if self.completer.end_if_unwanted(&queued.delivery) {
-                    continue;
-                }
-                let mut record = self.encoder.encode(&name, &queued.delivery.envelope);
-                if queued.is_restamped {
+                let mut record = self.encoder.encode(&name, &delivery.envelope);
+                let is_restamped = queue.restamped.contains(&delivery.id);
+                if is_restamped {
                     restamp(&mut record, unix_millis());
                 }
                 record.partition = i32::try_from(index).ok();
@@ -380,24 +395,28 @@ impl Outbox {
                 let estimate = record.estimated_size();
                 let size = estimate.saturating_sub(name.len() + 64);
                 if let Err((outcome, reason)) = check(&record, size) {
-                    self.completer.fail(queued.delivery.id, outcome, reason);
+                    queue.outbox.fail(&delivery, outcome, reason);
                     continue;
                 }
                 let is_full = bytes + size > topic.batch_bytes.min(room)
                     || estimated_bytes + estimate > MAX_USUAL_BATCH_BYTES;
                 if is_full && !records.is_empty() {
-                    queue.waiting.push_front(queued);
+                    queue.outbox.put_back(delivery);
                     break;
                 }
                 bytes += size;
                 estimated_bytes += estimate;
-                sent.push(queued);
+                queue.outbox.in_flight.push(delivery, Sent { is_restamped });
                 records.push(record);
             }
+            queue.outbox.flush();
+            let oldest = queue.outbox.unsent().front().map(|delivery| delivery.id);
+            queue
+                .restamped
+                .retain(|id| oldest.is_some_and(|oldest| oldest <= *id));
             if !records.is_empty() {
                 topic.used_at = now;
-                self.in_flight.inc_by(gauge_value(sent.len()));
-                queue.sent = Some((sent, topic.used_at));
+                queue.sent_at = Some(now);
                 queue.upload = Some(self.uploads.start(bytes, now));
                 self.batches += 1;
                 let exceeds_request = estimated_bytes > MAX_USUAL_BATCH_BYTES;
@@ -421,32 +440,30 @@ impl Outbox {
             return;
         };
         let queue = &mut topic.partitions[result.partition];
-        let Some((sent, _)) = queue.sent.take() else {
+        if queue.sent_at.take().is_none() {
             return;
-        };
+        }
         if let Some(upload) = queue.upload.take() {
             self.uploads.finish(upload, Instant::now());
             self.large_upload.take_if(|large| *large == upload);
         }
-        let size = sent.len();
+        let size = queue.outbox.in_flight.len();
         self.batches -= 1;
-        self.in_flight.dec_by(gauge_value(size));
-        let has_failed =
-            |index| (result.errors.binary_search_by_key(&index, |(at, _)| *at)).is_ok();
         let mut failed = Vec::new();
-        let accepted = sent.into_iter().enumerate().filter_map(|(index, queued)| {
-            if has_failed(index) {
-                failed.push(queued);
-                return None;
+        let mut index = 0;
+        while let Some(message) = queue.outbox.in_flight.pop() {
+            match result.errors.binary_search_by_key(&index, |(at, _)| *at) {
+                Ok(_) => failed.push(message),
+                Err(_) => queue.outbox.complete(&message.delivery, Outcome::Accepted),
             }
-            Some((queued.delivery.id, Outcome::Accepted))
-        });
-        self.completer.complete(accepted);
+            index += 1;
+        }
+        queue.outbox.flush();
 
         if let Some((_, error)) = result.errors.first() {
             let outcome = classify(error);
             let may_have_one_culprit = outcome != Outcome::Unavailable
-                || refuses_time(error) && failed.iter().any(|queued| !queued.is_restamped);
+                || refuses_time(error) && failed.iter().any(|sent| !sent.data.is_restamped);
             if self.has_default_compression && refuses_compression(error) {
                 self.is_compression_refused = true;
                 queue.put_back(failed);
@@ -462,31 +479,17 @@ impl Outbox {
                 queue.put_back(failed);
             } else {
                 let reason = describe(error, &outcome);
-                let is_retried = matches!(outcome, Outcome::Unavailable | Outcome::Uncertain);
-                let keys: HashSet<u64> = failed.iter().map(|queued| queued.delivery.key).collect();
-                for Queued { delivery, .. } in failed {
+                for InFlight { delivery, .. } in &failed {
                     let guarantee = self.plan.guarantee_of(&delivery.envelope);
                     if !guarantee.resends() && may_have_arrived(error) {
-                        self.completer.interrupt([delivery.id])
+                        queue.outbox.interrupt(delivery);
                     } else {
-                        (self.completer).fail(delivery.id, outcome.clone(), reason.clone())
+                        queue.outbox.fail(delivery, outcome.clone(), reason.clone());
                     }
                 }
-                // The later messages of these keys must not overtake them.
-                queue.waiting.retain(
-                    |Queued {
-                         delivery: later, ..
-                     }| {
-                        let must_wait = is_retried && keys.contains(&later.key);
-                        if must_wait {
-                            (self.completer).fail(later.id, Outcome::Unavailable, reason.clone());
-                        }
-                        !must_wait
-                    },
-                );
             }
         }
-        if queue.waiting.is_empty() {
+        if queue.outbox.is_empty() {
             queue.parts.clear()
         } else {
             self.ready.push_back((result.topic, result.partition))
@@ -494,46 +497,32 @@ impl Outbox {
     }
 
     /// Returns all messages to the route, after the producer was closed.
-    pub(super) fn abandon(mut self, cause: &Disconnect) {
+    pub(super) fn abandon(self, cause: &Disconnect) {
+        // In an outage, no record must be suspected.
+        let end = if *cause == CLOSED_AT_BATCH {
+            ConnectionEnd::Lost
+        } else {
+            ConnectionEnd::Interrupted
+        };
         let reason = cause.to_reason();
-        let topics = std::mem::take(&mut self.topics).into_values();
-        for queue in topics.flat_map(|topic| topic.partitions) {
-            let (sent, _) = queue.sent.unzip();
-            let sent = sent.unwrap_or_default();
-            self.in_flight.dec_by(gauge_value(sent.len()));
-            let ids = sent.iter().map(|queued| queued.delivery.id);
-            if *cause == CLOSED_AT_BATCH {
-                for id in ids {
-                    (self.completer).fail(id, Outcome::Indeterminate, reason.clone());
-                }
-            } else {
-                // In an outage, no record must be suspected.
-                self.completer.interrupt(ids);
-            }
-            let waiting = queue.waiting.into_iter().map(|queued| queued.delivery);
-            self.fail_all(waiting, &reason);
-        }
-        let unknown = std::mem::take(&mut self.unknown).into_values();
-        self.fail_all(unknown.flatten(), &reason);
-    }
-
-    fn fail_all(&self, deliveries: impl IntoIterator<Item = Delivery>, reason: &Reason) {
-        for delivery in deliveries {
-            (self.completer).fail(delivery.id, Outcome::Unavailable, reason.clone());
+        let queues = self.topics.into_values().flat_map(|topic| topic.partitions);
+        let outboxes = queues.map(|queue| queue.outbox);
+        for mut outbox in outboxes.chain(self.unknown.into_values()) {
+            outbox.disconnected_with_reason(end, &reason);
         }
     }
 }
 
 /// Marks the messages for whose time Kafka is known to have refused a batch, and returns whether
 /// there is a new one. Without the topic's `limits`, that is known only of a message that was alone.
-fn restamp_culprits(batch: &mut [Queued], limits: Option<Limits>) -> bool {
+fn restamp_culprits(batch: &mut [InFlight<Sent>], limits: Option<Limits>) -> bool {
     let now = unix_millis();
     let is_alone = batch.len() == 1;
     let mut is_any_new = false;
-    for queued in batch.iter_mut().filter(|queued| !queued.is_restamped) {
-        let time = record_time(&queued.delivery.envelope);
+    for sent in batch.iter_mut().filter(|sent| !sent.data.is_restamped) {
+        let time = record_time(&sent.delivery.envelope);
         if is_alone || limits.is_some_and(|limits| !limits.accepts_time(time, now)) {
-            queued.is_restamped = true;
+            sent.data.is_restamped = true;
             is_any_new = true;
         }
     }
@@ -545,10 +534,6 @@ fn unix_millis() -> i64 {
     i64::try_from(since_epoch.unwrap_or_default().as_millis()).unwrap_or(i64::MAX)
 }
 
-fn gauge_value(count: usize) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
@@ -558,15 +543,15 @@ mod tests {
     use super::*;
     use crate::topic::KAFKA;
 
-    fn set_unavailable(outbox: &mut Outbox, partitions: &[i32]) {
+    fn set_unavailable(partitions: &mut Partitions, indexes: &[i32]) {
         let outage = |index: &i32| (*index, Reason::new("no leader"));
         let layout = Layout {
             id: [1; 16],
             partitions: 2,
             limits: None,
-            unavailable: partitions.iter().map(outage).collect(),
+            unavailable: indexes.iter().map(outage).collect(),
         };
-        outbox.set_layout("t".into(), Ok(layout)).unwrap();
+        partitions.set_layout("t".into(), Ok(layout)).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
@@ -581,7 +566,7 @@ mod tests {
         let route = Route::new("r".into(), Template::identity(&KAFKA));
         let mut source = routes.source(&route.id).unwrap();
         let mut sink = routes.sink(&route.id).unwrap();
-        let mut outbox = Outbox::new(
+        let mut partitions = Partitions::new(
             sink.completer(),
             &route,
             Partitioning::ByKey,
@@ -597,31 +582,35 @@ mod tests {
             );
         }
         source.acks(&mut Vec::new()).now_or_never();
-        let mut next_payloads = |outbox: &mut Outbox| {
+        let mut next_payloads = |partitions: &mut Partitions| {
             let mut deliveries = Vec::new();
             while sink.recv_many(&mut deliveries, 1).now_or_never().is_some() {
-                outbox.push("t", deliveries.remove(0));
+                partitions.push("t", deliveries.remove(0));
             }
-            let records = outbox
+            let records = partitions
                 .next_batch()
                 .into_iter()
                 .flat_map(|batch| batch.records);
             Vec::from_iter(records.flat_map(|record| record.value.unwrap()))
         };
-        set_unavailable(&mut outbox, &[]);
-        assert_eq!(next_payloads(&mut outbox), b"01");
-        assert_eq!(next_payloads(&mut outbox), b"", "the window is full");
+        set_unavailable(&mut partitions, &[]);
+        assert_eq!(next_payloads(&mut partitions), b"01");
+        assert_eq!(next_payloads(&mut partitions), b"", "the window is full");
 
-        set_unavailable(&mut outbox, &[0]);
-        assert_eq!(next_payloads(&mut outbox), b"3");
+        set_unavailable(&mut partitions, &[0]);
+        assert_eq!(next_payloads(&mut partitions), b"3");
 
-        set_unavailable(&mut outbox, &[]);
-        assert_eq!(next_payloads(&mut outbox), b"", "the first batch is open");
-        outbox.finish(BatchResult {
+        set_unavailable(&mut partitions, &[]);
+        assert_eq!(
+            next_payloads(&mut partitions),
+            b"",
+            "the first batch is open"
+        );
+        partitions.finish(BatchResult {
             topic: "t".into(),
             partition: 0,
             errors: Vec::new(),
         });
-        assert_eq!(next_payloads(&mut outbox), b"2");
+        assert_eq!(next_payloads(&mut partitions), b"2");
     }
 }
