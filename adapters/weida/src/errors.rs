@@ -172,6 +172,12 @@ impl SendFailure {
 
     /// Completes a delivery to `destination` with this failure.
     pub(crate) fn complete(self, sink: &Completer, id: DeliveryId, destination: &str) {
+        let (outcome, reason) = self.into_outcome(destination);
+        sink.fail(id, outcome, reason);
+    }
+
+    /// Returns the outcome of a delivery to `destination`, and its reason.
+    pub(crate) fn into_outcome(self, destination: &str) -> (Outcome, Reason) {
         let (outcome, reason) = match self {
             Self::Unavailable(reason) => (Outcome::Unavailable, reason),
             Self::Uncertain(reason) => (Outcome::Uncertain, reason.into()),
@@ -179,11 +185,10 @@ impl SendFailure {
             Self::Lost => (Outcome::Indeterminate, "the connection was lost".into()),
             Self::Final(outcome, reason) => (outcome, reason.into()),
         };
-        sink.fail(
-            id,
+        (
             outcome,
             reason.map_text(|text| format!("{destination}: {text}")),
-        );
+        )
     }
 }
 

@@ -6,7 +6,6 @@
 //! wait has a timeout: a message is resent only after the peer has rejected it or the connection
 //! has ended.
 
-use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -21,9 +20,9 @@ use tokio_util::sync::CancellationToken;
 use weida::{
     Acknowledgement, Cursors, Error, Pusher, REFUSED_LEVEL, ReportMode, TransferMeta, codes,
 };
-use weida_engine::{
-    AckOn, Completer, ConnectionState, Delivery, DeliveryId, DropCause, Outcome, SinkHandle,
-};
+use weida_engine::metrics::Gauge;
+use weida_engine::{AckOn, ConnectionState, Delivery, DropCause, Envelope, Outcome, SinkHandle};
+use weida_net::SinkDriver;
 
 use super::BATCH;
 use crate::client::LinkState;
@@ -62,19 +61,13 @@ impl PushSink<'_> {
         let mut report_timer = pin!(sleep(REPORT_WARNING_DELAY));
         let mut writing = pin!(Fuse::terminated());
         let mut unconfirmed = FuturesUnordered::new();
-        let mut batch = Vec::new();
         let pusher = &*self.pusher;
         let link = &self.link;
         loop {
-            if writing.is_terminated() && unconfirmed.is_empty() {
-                if state.is_closed {
-                    return;
-                }
-                if state.expects_first_report() && !state.unsent.is_empty() {
-                    report_timer
-                        .as_mut()
-                        .reset(Instant::now() + REPORT_WARNING_DELAY);
-                }
+            if state.driver.in_flight.is_empty() && state.expects_first_report() {
+                report_timer
+                    .as_mut()
+                    .reset(Instant::now() + REPORT_WARNING_DELAY);
             }
             while writing.is_terminated()
                 && let Some(push) = state.next_push(&mut encoder)
@@ -85,10 +78,13 @@ impl PushSink<'_> {
                     unconfirmed.push(written.confirm(&has_requeued));
                 }
             }
-            let is_busy = !writing.is_terminated() || !unconfirmed.is_empty();
-            let awaits_first_report = is_busy
+            if state.driver.drained().is_some() {
+                return state.driver.flush();
+            }
+            let is_closed = state.driver.draining().is_some();
+            let awaits_first_report = !state.driver.in_flight.is_empty()
                 && state.expects_first_report()
-                && (state.is_closed || !state.is_missing_reports);
+                && (is_closed || !state.is_missing_reports);
             let capacity = if writing.is_terminated() {
                 state.capacity()
             } else {
@@ -114,19 +110,14 @@ impl PushSink<'_> {
                         // The peer has requeued a message during the wait.
                         continue;
                     }
-                    if state.is_closed {
+                    if is_closed {
                         // The sink was closed by a reload. Its replacement resends the messages,
                         // possibly with an `ack_on` that this peer supports.
                         return;
                     }
                     state.fail_for_missing_reports();
                 }
-                taken = self.sink.recv_many(&mut batch, capacity), if !state.is_closed => {
-                    state.unsent.extend(batch.drain(..));
-                    if taken.is_none() {
-                        state.is_closed = true;
-                        state.return_unsent();
-                    }
+                Ok(()) = state.driver.wait(self.sink, capacity, None) => {
                     tokio::task::coop::consume_budget().await;
                 }
             }
@@ -136,15 +127,11 @@ impl PushSink<'_> {
 
 /// The state of a [`PushSink`] apart from its futures.
 struct PushState<'a> {
-    sink: Completer,
+    driver: SinkDriver<()>,
     url: Arc<str>,
     link: LinkState,
     ack_on: AckOn,
-    unsent: VecDeque<Delivery>,
-    delivered: Vec<(DeliveryId, Outcome)>,
-
     is_connected: bool,
-
     /// Whether the peer has had time to reject the path. Reset when the peer connects or fails a
     /// message.
     is_path_checked: bool,
@@ -155,26 +142,20 @@ struct PushState<'a> {
     has_requeued: &'a AtomicBool,
     /// Whether the route is marked as failed because the peer sends no reports.
     is_missing_reports: bool,
-    is_closed: bool,
 }
 
 impl<'a> PushState<'a> {
     fn new(sink: &PushSink<'_>, ack_on: AckOn, has_requeued: &'a AtomicBool) -> Self {
         Self {
-            sink: sink.sink.completer(),
+            driver: SinkDriver::new(sink.sink.completer(), Gauge::default()),
             url: Arc::clone(&sink.url),
             link: sink.link.clone(),
             ack_on,
-            unsent: VecDeque::new(),
-            delivered: Vec::new(),
-
             is_connected: false,
-
             is_path_checked: false,
             has_reported: false,
             has_requeued,
             is_missing_reports: false,
-            is_closed: false,
         }
     }
 
@@ -199,11 +180,11 @@ impl<'a> PushState<'a> {
         self.is_missing_reports = false;
         self.is_path_checked = false;
         if self.is_connected {
-            self.sink.set_preserves_order(false);
+            self.driver.route().set_preserves_order(false);
         } else {
-            self.return_unsent();
+            self.driver.return_unsent();
         }
-        self.sink.set_state(state);
+        self.driver.route().set_state(state);
     }
 
     fn fail_for_missing_reports(&mut self) {
@@ -213,20 +194,19 @@ impl<'a> PushState<'a> {
              ack_on = \"receipt\" (it may also be paused, or have no endpoint at this path)",
             self.url, self.ack_on
         );
-        self.sink.set_state(ConnectionState::Failed(reason.into()));
+        self.driver
+            .route()
+            .set_state(ConnectionState::Failed(reason.into()));
     }
 
     /// Encodes the next unsent message, and rejects those that cannot be encoded.
     fn next_push(&mut self, encoder: &mut MetadataEncoder<'_>) -> Option<EncodedPush> {
         loop {
-            let delivery = self.unsent.pop_front()?;
-            if self.sink.end_if_unwanted(&delivery) {
-                continue;
-            }
+            let delivery = self.driver.next_unsent()?;
             let mut meta = match encoder.encode_push(&delivery) {
                 Ok(meta) => meta,
                 Err(failure) => {
-                    failure.complete(&self.sink, delivery.id, &self.url);
+                    self.fail(&delivery, failure);
                     continue;
                 }
             };
@@ -244,7 +224,9 @@ impl<'a> PushState<'a> {
 
             let is_checked = self.is_path_checked || self.ack_on == AckOn::Sent;
             return Some(EncodedPush {
-                delivery,
+                envelope: Arc::clone(&delivery.envelope),
+                is_resend: delivery.attempt > 0,
+                token: self.driver.in_flight.push(delivery, ()),
                 meta,
                 ack_on: self.ack_on,
 
@@ -254,57 +236,39 @@ impl<'a> PushState<'a> {
     }
 
     fn complete(&mut self, results: impl Iterator<Item = Confirmation>) {
-        if self.has_requeued.load(Relaxed) && std::mem::take(&mut self.is_missing_reports) {
-            self.sink.set_state(ConnectionState::Connected);
-        }
-        for Confirmation { id, key, result } in results {
+        for Confirmation { token, result } in results {
+            let Some(sent) = self.driver.in_flight.remove(token) else {
+                continue;
+            };
             match result {
-                Ok(outcome) => self.delivered.push((id, outcome)),
-                Err(failure) => {
-                    self.requeue_successors(key, &failure);
-                    failure.complete(&self.sink, id, &self.url);
+                Ok(outcome) => {
+                    self.has_reported = true;
+                    self.is_path_checked = true;
+                    self.driver.complete(&sent.delivery, outcome);
                 }
+                Err(failure) => self.fail(&sent.delivery, failure),
             }
         }
-        if !self.delivered.is_empty() {
-            self.has_reported = true;
-            self.is_path_checked = true;
-            if std::mem::take(&mut self.is_missing_reports) {
-                self.sink.set_state(ConnectionState::Connected);
-            }
-            self.sink.complete(self.delivered.drain(..));
+        let sends_reports = self.has_reported || self.has_requeued.load(Relaxed);
+        if sends_reports && std::mem::take(&mut self.is_missing_reports) {
+            self.driver.route().set_state(ConnectionState::Connected);
         }
     }
 
-    /// After a message with this ordering key has failed, returns to the route the unsent messages
-    /// that would otherwise overtake its resend.
-    fn requeue_successors(&mut self, key: u64, failure: &SendFailure) {
+    fn fail(&mut self, delivery: &Delivery, failure: SendFailure) {
         match failure {
             SendFailure::Draining => {
                 self.link.set_draining(&self.url);
-                self.return_unsent();
+                self.driver.return_unsent();
             }
-            SendFailure::Lost => self.return_unsent(),
+            SendFailure::Lost => self.driver.return_unsent(),
             SendFailure::Unavailable(_)
             | SendFailure::Uncertain(_)
-            | SendFailure::Final(Outcome::Indeterminate, _) => {
-                self.is_path_checked = false;
-                let mut ids = Vec::new();
-                self.unsent.retain(|delivery| {
-                    ids.extend((delivery.key == key).then_some(delivery.id));
-                    delivery.key != key
-                });
-                self.sink
-                    .complete(ids.into_iter().map(|id| (id, Outcome::Unavailable)));
-            }
+            | SendFailure::Final(Outcome::Indeterminate, _) => self.is_path_checked = false,
             SendFailure::Final(..) => {}
         }
-    }
-
-    fn return_unsent(&mut self) {
-        let unsent = self.unsent.drain(..);
-        self.sink
-            .complete(unsent.map(|delivery| (delivery.id, Outcome::Unavailable)));
+        let (outcome, reason) = failure.into_outcome(&self.url);
+        self.driver.fail(delivery, outcome, reason);
     }
 }
 
@@ -320,7 +284,9 @@ const fn report_level(ack_on: AckOn) -> Option<Acknowledgement> {
 
 /// A message that is ready to be written.
 struct EncodedPush {
-    delivery: Delivery,
+    envelope: Arc<Envelope>,
+    is_resend: bool,
+    token: u64,
     meta: TransferMeta,
     ack_on: AckOn,
 
@@ -332,7 +298,7 @@ struct EncodedPush {
 
 impl EncodedPush {
     async fn write(self, pusher: &Pusher, link: &LinkState) -> WrittenTransfer {
-        let envelope = &self.delivery.envelope;
+        let envelope = &self.envelope;
         let bytes = envelope.payload.len();
         let mut cursors = None;
         let receipt = async {
@@ -368,9 +334,8 @@ impl EncodedPush {
             receipt: receipt.await,
             cursors,
             bytes: bytes as u64,
-            id: self.delivery.id,
-            key: self.delivery.key,
-            is_resend: self.delivery.attempt > 0,
+            token: self.token,
+            is_resend: self.is_resend,
             ack_on: self.ack_on,
         }
     }
@@ -381,16 +346,14 @@ struct WrittenTransfer {
     receipt: Result<weida::Delivery, SendFailure>,
     cursors: Option<Cursors>,
     bytes: u64,
-    id: DeliveryId,
-    key: u64,
+    token: u64,
     is_resend: bool,
     ack_on: AckOn,
 }
 
 /// The result of a transfer.
 struct Confirmation {
-    id: DeliveryId,
-    key: u64,
+    token: u64,
     result: Result<Outcome, SendFailure>,
 }
 
@@ -421,10 +384,8 @@ impl WrittenTransfer {
             }
             None => receipt.await,
         };
-
-        let id = self.id;
-        let key = self.key;
-        Confirmation { id, key, result }
+        let token = self.token;
+        Confirmation { token, result }
     }
 }
 
