@@ -14,6 +14,7 @@ use weida_engine::engine::{CallLimit, CallResult, OpenCall};
 use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::fields::REQUEST_FIELDS;
 use weida_engine::metrics::Gauge;
+use weida_engine::sink::InFlightShare;
 use weida_engine::{
     Completer, Delivery, DeliveryId, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure,
     ResponseStatus,
@@ -124,15 +125,6 @@ impl Retries {
     }
 }
 
-/// Counts messages in the broker's `in_flight` gauge until it is dropped.
-struct InFlight<'a>(&'a Gauge, i64);
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        self.0.dec_by(self.1);
-    }
-}
-
 /// The state that the concurrent requests of a route share.
 pub(super) struct Sender {
     pub(super) client: Client,
@@ -178,9 +170,8 @@ impl Sender {
     /// the failing messages are alone. `first_call` is the result of [`Self::start_call`].
     pub(super) async fn send(&self, batch: Batch, mut first_call: Option<OpenCall>) -> SentBatch {
         let Batch { target, messages } = batch;
-        let count = i64::try_from(messages.len()).unwrap_or(i64::MAX);
-        self.in_flight.inc_by(count);
-        let _in_flight = InFlight(&self.in_flight, count);
+        let mut in_flight = InFlightShare::new(self.in_flight.clone());
+        in_flight.set(messages.len());
         let mut retries = Retries::default();
         // A stack of the parts that have yet to be sent.
         let mut parts = vec![messages.clone()];

@@ -17,8 +17,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use weida_engine::adapter::{ComponentContext, Incident, Reloads, RouteEndSpec};
 use weida_engine::message::payload::compression;
-use weida_engine::metrics::Gauge;
 use weida_engine::remedy::{CORRECT_EXPRESSION, SEND_JSON, SEND_UNCOMPRESSED};
+use weida_engine::sink::InFlightShare;
 use weida_engine::{
     ConnectionState, Delivery, DeliveryId, NameRejected, Outcome, Reason, Refusal, Route,
     SinkHandle,
@@ -367,7 +367,8 @@ impl Writer {
             self.outbox.put_back(batch);
             return Ok(());
         }
-        let in_flight = InFlight::new(link.status.broker().in_flight(), rows.len());
+        let mut in_flight = InFlightShare::new(link.status.broker().in_flight().clone());
+        in_flight.set(rows.len());
         let started_at = Instant::now();
         let arrival_columns = self.route.arrival_columns.clone();
         let transaction = Transaction {
@@ -555,21 +556,5 @@ async fn violated_index(
         Ok(Some(owner)) if table.is_view || owner.ancestors.contains(&table.id) => Ok(find(&owner)),
         Ok(_) | Err(Failure::Refused(_)) => Ok(None),
         Err(Failure::Disconnected(disconnect)) => Err(disconnect),
-    }
-}
-
-/// Counts rows in the broker's `in_flight` gauge until it is dropped.
-struct InFlight<'a>(&'a Gauge, i64);
-
-impl<'a> InFlight<'a> {
-    fn new(gauge: &'a Gauge, rows: usize) -> Self {
-        gauge.inc_by(rows as i64);
-        Self(gauge, rows as i64)
-    }
-}
-
-impl Drop for InFlight<'_> {
-    fn drop(&mut self) {
-        self.0.dec_by(self.1);
     }
 }
