@@ -1,6 +1,7 @@
 //! The adapter of `docs/internals/writing-an-adapter.md`, for a toy queue server with a line
 //! protocol.
 
+use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -9,17 +10,19 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use weida_engine::adapter::{
     ComponentError, ComponentSpec, EndContext, Flow, GatewaySettings, GraphNode, Instance,
     InstanceCaps, Origin, SinkCaps, SourceCaps, SourceTopics, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty, Time};
 use weida_engine::{
-    AckAction, Adapter, ComponentContext, ConnectionState, DeliveryId, DropCause, Envelope,
-    Outcome, ReservedNames, Route, SinkHandle, SourceHandle, Topic, TopicSyntax,
+    AckAction, Adapter, ComponentContext, ConnectionState, DropCause, Envelope, Outcome,
+    ReservedNames, Route, SinkHandle, SourceHandle, Topic, TopicSyntax,
 };
 use weida_net::{
-    BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, ServerPool, UrlSyntax,
+    BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, ServerPool, SinkDriver,
+    UrlSyntax,
 };
 
 /// Queue names have levels separated by `/`. Spaces and line breaks in them are percent-encoded.
@@ -120,10 +123,13 @@ impl Adapter for Lines {
             ));
         }
         for sink in &spec.sinks {
-            ends.push(End::Sink(
-                sink.spec.sink_route().into(),
-                cx.sink(&sink.spec.route.id)?,
-            ));
+            let handle = cx.sink(&sink.spec.route.id)?;
+            ends.push(End::Sink(Box::new(Producer {
+                route: sink.spec.sink_route(),
+                driver: SinkDriver::new(handle.completer(), cx.status.in_flight().clone()),
+                handle,
+                drain_timeout: spec.settings.drain_timeout,
+            })));
         }
         let broker = spec.instance().common.clone();
         let urls = broker.url.iter().map(|url| URLS.parse(url));
@@ -133,7 +139,6 @@ impl Adapter for Lines {
                 let mut client = Client {
                     broker: &broker,
                     end,
-                    in_flight: None,
                 };
                 weida_net::keep_connected(&mut client, &pool, cx.status.connection(), &shutdown)
                     .await;
@@ -151,16 +156,24 @@ impl Adapter for Lines {
 struct Client<'a> {
     broker: &'a BrokerConfig,
     end: End,
-    /// The message that the server has not confirmed yet.
-    in_flight: Option<DeliveryId>,
 }
 
 enum End {
     Source(String, SourceHandle),
-    Sink(Box<Route>, SinkHandle),
+    Sink(Box<Producer>),
+}
+
+struct Producer {
+    route: Route,
+    handle: SinkHandle,
+    driver: SinkDriver<()>,
+    drain_timeout: Duration,
 }
 
 type Connection = BufReader<weida_net::Stream>;
+
+/// A transfer ends only with its connection.
+type Transfer = Result<Infallible, Disconnect>;
 
 impl Connector for Client<'_> {
     type Connection = Connection;
@@ -176,35 +189,30 @@ impl Connector for Client<'_> {
             .map(BufReader::new)
     }
 
-    async fn serve(&mut self, mut connection: Connection, link: OpenConnection<'_>) -> Disconnect {
+    async fn serve(&mut self, mut server: Connection, link: OpenConnection<'_>) -> Disconnect {
         self.end.set_state(ConnectionState::Connected);
         let transfer = async {
             match &mut self.end {
-                End::Source(queue, source) => consume(&mut connection, queue, source).await,
-                End::Sink(route, sink) => {
-                    produce(&mut connection, route, sink, &mut self.in_flight).await
-                }
+                End::Source(queue, source) => tokio::select! {
+                    result = consume(&mut server, queue, source) => result,
+                    () = link.shutdown.cancelled() => Err(Disconnect::SHUTDOWN),
+                },
+                End::Sink(producer) => producer.run(&mut server, link.shutdown).await,
             }
         };
         tokio::select! {
-            Err(error) = transfer => {
-                Disconnect::new(DisconnectKind::Lost, "the connection was lost").with_detail(error)
-            }
+            Err(disconnect) = transfer => disconnect,
             () = link.status.reconnect_requested() => Disconnect::REQUESTED,
-            () = link.shutdown.cancelled() => Disconnect::SHUTDOWN,
         }
     }
 
     fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {
+        self.end.set_state(disconnect.route_state(url));
         match &mut self.end {
             // The server redelivers what was not acknowledged.
             End::Source(_, source) => source.reset(),
-            // The server may or may not have the message. The route sends it again.
-            End::Sink(_, sink) => {
-                sink.complete(self.in_flight.take().map(|id| (id, Outcome::Indeterminate)))
-            }
+            End::Sink(producer) => producer.driver.disconnected(disconnect.connection_end()),
         }
-        self.end.set_state(disconnect.route_state(url));
     }
 }
 
@@ -212,16 +220,12 @@ impl End {
     fn set_state(&self, state: ConnectionState) {
         match self {
             Self::Source(_, source) => source.set_state(state),
-            Self::Sink(_, sink) => sink.set_state(state),
+            Self::Sink(producer) => producer.handle.set_state(state),
         }
     }
 }
 
-async fn consume(
-    server: &mut Connection,
-    queue: &str,
-    source: &mut SourceHandle,
-) -> io::Result<()> {
+async fn consume(server: &mut Connection, queue: &str, source: &mut SourceHandle) -> Transfer {
     loop {
         let payload = command(server, &[b"GET ", queue.as_bytes()]).await?;
         let topic = Topic::new(&SYNTAX, queue);
@@ -240,48 +244,69 @@ async fn consume(
     }
 }
 
-async fn produce(
-    server: &mut Connection,
-    route: &Route,
-    sink: &mut SinkHandle,
-    in_flight: &mut Option<DeliveryId>,
-) -> io::Result<()> {
-    let mut batch = Vec::new();
-    while sink.recv_many(&mut batch, 1).await.is_some() {
-        for delivery in batch.drain(..) {
-            let id = delivery.id;
-            let payload = &delivery.envelope.payload;
-            match route.destination_name(&delivery.envelope, &ReservedNames::NONE) {
-                Err(error) => sink.fail(id, Outcome::Dropped(error.cause), error.reason),
-                Ok(_) if payload.contains(&b'\n') => {
-                    sink.fail(
-                        id,
-                        Outcome::Dropped(DropCause::BadPayload),
-                        "the payload has a line break",
-                    );
+impl Producer {
+    async fn run(&mut self, server: &mut Connection, stop: &CancellationToken) -> Transfer {
+        let driver = &mut self.driver;
+        driver.connected(server.get_ref().progress(), stop, self.drain_timeout);
+        loop {
+            while let Some(delivery) = driver.next_unsent() {
+                match encode(&self.route, &delivery.envelope) {
+                    Ok(line) => {
+                        driver.in_flight.push(delivery, ());
+                        write_line(server, &line).await?;
+                    }
+                    Err((cause, reason)) => driver.fail(&delivery, Outcome::Dropped(cause), reason),
                 }
-                Ok(queue) => {
-                    *in_flight = Some(id);
-                    command(server, &[b"PUT ", queue.as_bytes(), b" ", payload]).await?;
-                    *in_flight = None;
-                    sink.complete([(id, Outcome::Receipt)]);
-                }
+            }
+            if let Some(disconnect) = driver.drained() {
+                return Err(disconnect.clone());
+            }
+            tokio::select! {
+                waited = driver.wait(&mut self.handle, 64, None) => waited?,
+                _ = server.fill_buf() => match (read_line(server).await?, driver.in_flight.pop()) {
+                    (line, Some(sent)) if line == b"OK" => {
+                        driver.complete(&sent.delivery, Outcome::Receipt);
+                    }
+                    (_, Some(sent)) => driver.fail(&sent.delivery, Outcome::Uncertain, "not OK"),
+                    (_, None) => {}
+                },
             }
         }
     }
-    Ok(())
+}
+
+/// Returns the command for a message, or why it cannot be sent.
+fn encode(route: &Route, envelope: &Envelope) -> Result<Vec<u8>, (DropCause, String)> {
+    let queue = route.destination_name(envelope, &ReservedNames::NONE);
+    let queue = queue.map_err(|error| (error.cause, error.reason))?;
+    if envelope.payload.contains(&b'\n') {
+        return Err((DropCause::BadPayload, "the payload has a line break".into()));
+    }
+    Ok([b"PUT ", queue.as_bytes(), b" ", &envelope.payload].concat())
 }
 
 /// Sends one line and returns the server's response.
-async fn command(server: &mut Connection, parts: &[&[u8]]) -> io::Result<Vec<u8>> {
-    server
-        .write_all(&[&parts.concat()[..], b"\n"].concat())
-        .await?;
-    server.flush().await?;
+async fn command(server: &mut Connection, parts: &[&[u8]]) -> Result<Vec<u8>, Disconnect> {
+    write_line(server, &parts.concat()).await?;
+    read_line(server).await
+}
+
+async fn write_line(server: &mut Connection, line: &[u8]) -> Result<(), Disconnect> {
+    let line = [line, b"\n"].concat();
+    server.write_all(&line).await.map_err(lost)?;
+    server.flush().await.map_err(lost)
+}
+
+async fn read_line(server: &mut Connection) -> Result<Vec<u8>, Disconnect> {
     let mut line = Vec::new();
-    server.take(MAX_LINE).read_until(b'\n', &mut line).await?;
+    let mut limited = server.take(MAX_LINE);
+    limited.read_until(b'\n', &mut line).await.map_err(lost)?;
     match line.pop() {
         Some(b'\n') => Ok(line),
-        _ => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Err(lost(io::ErrorKind::UnexpectedEof.into())),
     }
+}
+
+fn lost(error: io::Error) -> Disconnect {
+    Disconnect::new(DisconnectKind::Lost, "the connection was lost").with_detail(error)
 }
