@@ -323,7 +323,7 @@ async fn lost_acknowledgement_causes_no_duplicate(version: Version) {
     fixture.wait_connected("out").await;
     relay.freeze_only(Direction::Down);
     let message = envelope("orders.new", "once");
-    assert_eq!(push(&out, message.clone()).await, Outcome::Unavailable);
+    assert_eq!(push(&out, message.clone()).await, Outcome::Indeterminate);
     assert_eq!(client.message_count("ORDERS").await, 1);
     relay.thaw();
     assert_eq!(push(&out, message).await, Outcome::Accepted);

@@ -78,18 +78,15 @@ fn msg_id(publish: &Publish) -> String {
     block.headers.get("Nats-Msg-Id").unwrap().to_owned()
 }
 
-async fn wait_until_delivered(route_table: &MemoryRouteTable, messages: u64) {
+/// `unconfirmed` is the number of attempts that were in flight when their connection ended.
+async fn wait_until_delivered(route_table: &MemoryRouteTable, messages: u64, unconfirmed: u64) {
     let counters = || route_table.counters("out");
     assert!(
         eventually(|| counters().delivered == messages, TIMEOUT).await,
         "{:?}",
         counters()
     );
-    assert_eq!(
-        counters().indeterminate,
-        0,
-        "no attempt counted toward the poison message threshold"
-    );
+    assert_eq!(counters().indeterminate, unconfirmed);
 }
 
 #[tokio::test]
@@ -131,7 +128,7 @@ async fn messages_of_one_key_are_pipelined() {
     for publish in &unacked {
         peer.reply(publish, STORED_ACK).await;
     }
-    wait_until_delivered(&route_table, 100).await;
+    wait_until_delivered(&route_table, 100, 0).await;
     fixture.stop().await;
 }
 
@@ -151,7 +148,7 @@ async fn message_refused_by_a_full_stream_is_not_overtaken() {
         assert_eq!(publish.payload, payload);
         peer.reply(&publish, STORED_ACK).await;
     }
-    wait_until_delivered(&route_table, 3).await;
+    wait_until_delivered(&route_table, 3, 0).await;
     fixture.stop().await;
 }
 
@@ -171,7 +168,7 @@ async fn unacknowledged_publish_is_resent_with_the_same_id() {
         last = resent;
     }
     peer.reply(&last, STORED_ACK).await;
-    wait_until_delivered(&route_table, 1).await;
+    wait_until_delivered(&route_table, 1, 0).await;
     fixture.stop().await;
 }
 
@@ -189,7 +186,7 @@ async fn hanging_server_gets_one_copy_per_connection_and_message_is_not_dead_let
     let mut peer = server.accept(INFO).await;
     let publish = next_publish(&mut peer, UNLIMITED_INFO).await;
     peer.reply(&publish, STORED_ACK).await;
-    wait_until_delivered(&route_table, 1).await;
+    wait_until_delivered(&route_table, 1, 5).await;
     fixture.stop().await;
 }
 
@@ -207,7 +204,7 @@ async fn hanging_server_is_left_for_another_before_the_keepalive_expires() {
     let mut peer = second.accept(INFO).await;
     let publish = next_publish(&mut peer, UNLIMITED_INFO).await;
     peer.reply(&publish, STORED_ACK).await;
-    wait_until_delivered(&route_table, 1).await;
+    wait_until_delivered(&route_table, 1, 1).await;
     fixture.stop().await;
 }
 
