@@ -112,6 +112,7 @@ pub(in crate::admin) async fn tap(
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let stream = TapStream {
+        is_at_path: matches!(selector, Selector::AtPath(_)),
         tap: RouteHandle::tap_all(&routes, selector, rate),
         state,
         routes,
@@ -168,6 +169,8 @@ fn select(
 struct TapStream {
     state: Arc<GatewayState>,
     routes: Vec<Arc<RouteHandle>>,
+    /// Whether `routes` are the writers of a path.
+    is_at_path: bool,
     tap: Tap,
     rate: u32,
     /// The configuration that was active when the tap was opened.
@@ -215,12 +218,13 @@ impl TapStream {
             return Some(TapLine::End { reason });
         }
         self.tap.refill(self.rate);
-        // A path has the state of its first writer with a problem.
-        let mut states = self.routes.iter().map(|route| route.state(now));
-        let problem =
-            states.find(|(state, _)| !matches!(state, RouteState::Idle | RouteState::Flowing));
-        let (state, reason) = problem.unwrap_or_else(|| self.routes[0].state(now));
-        let status = (state.as_str(), reason.map(String::from));
+        let (state, reason) = if self.is_at_path {
+            state_of_path(&self.routes, now)
+        } else {
+            let (state, reason) = self.routes[0].state(now);
+            (state, reason.map(String::from))
+        };
+        let status = (state.as_str(), reason);
         let is_known =
             |(last, at): &(_, Instant)| *last == status && now - *at < KEEP_ALIVE_INTERVAL;
         if self.last_status.as_ref().is_some_and(is_known) {
@@ -232,6 +236,26 @@ impl TapStream {
             reason: status.1,
         })
     }
+}
+
+/// Returns the state of the first of a path's `writers` that cannot pass on messages, if any.
+fn state_of_path(writers: &[Arc<RouteHandle>], now: Instant) -> (RouteState, Option<String>) {
+    let mut of_path = RouteState::Idle;
+    for writer in writers {
+        match writer.state(now) {
+            // `Failing` describes the writer's last minute, and mostly messages that never got here.
+            (RouteState::Idle | RouteState::Failing, _) => {}
+            (RouteState::Flowing, _) => of_path = RouteState::Flowing,
+            (state, reason) => {
+                let cause = reason.map_or_else(String::new, |reason| format!(": {reason}"));
+                return (
+                    state,
+                    Some(format!("the writer `{}`{cause}", writer.name())),
+                );
+            }
+        }
+    }
+    (of_path, None)
 }
 
 /// Adds the route's reason for waiting to a message that has none of its own.
