@@ -34,7 +34,7 @@ mod table;
 mod templates;
 mod timer;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -201,6 +201,8 @@ pub struct RouteConfig {
     pub to: AnyEnd,
     /// The reason the source and destination cannot provide at-least-once, if any.
     pub delivery_limit: Option<&'static str>,
+    /// The units in which the messages of its sources keep their order, unless it sets `ordering_key`.
+    pub ordering_units: BTreeSet<&'static str>,
     /// The most routes that a message may have passed before this one.
     pub max_hops: usize,
     /// The file from which the types of Protobuf payloads were read.

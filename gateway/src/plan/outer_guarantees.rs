@@ -16,6 +16,8 @@ pub(crate) struct OuterGuarantees<'a> {
     reliable_if_kept: Vec<BTreeSet<usize>>,
     /// The same for the other readers.
     reliable: Vec<BTreeSet<usize>>,
+    /// The same for the messages of peers.
+    reliable_for_peers: Vec<BTreeSet<usize>>,
 }
 
 /// The properties of a reader on which its outer guarantees depend.
@@ -24,6 +26,7 @@ pub(crate) struct ReaderClass {
     junction: usize,
     keeps: bool,
     limit: Option<&'static str>,
+    limit_for_peers: Option<&'static str>,
 }
 
 impl<'a> OuterGuarantees<'a> {
@@ -35,6 +38,11 @@ impl<'a> OuterGuarantees<'a> {
             entries: graph.entries(&[Edge::Path], |_| true, Some),
             reliable_if_kept: reliable(true),
             reliable: reliable(false),
+            reliable_for_peers: graph.entries(
+                &[Edge::Path],
+                |route| limit_for_peers(route).is_none(),
+                Some,
+            ),
             graph,
         }
     }
@@ -45,6 +53,7 @@ impl<'a> OuterGuarantees<'a> {
             junction: self.graph.input(reader),
             keeps,
             limit: limit(reader, keeps),
+            limit_for_peers: limit_for_peers(reader),
         }
     }
 
@@ -58,11 +67,14 @@ impl<'a> OuterGuarantees<'a> {
         };
         let guarantee = |index: &usize| {
             let entry = self.graph.route(*index);
+            let (reliable, own_limit) = if entry.is_peer_writer() {
+                let reliable = &self.reliable_for_peers[reader.junction];
+                (reliable, reader.limit_for_peers)
+            } else {
+                (reliable, reader.limit)
+            };
             let between = (!reliable.contains(index)).then_some("a route between is at-most-once");
-            (
-                entry,
-                limit(entry, reader.keeps).or(reader.limit).or(between),
-            )
+            (entry, limit(entry, reader.keeps).or(own_limit).or(between))
         };
         self.entries[reader.junction]
             .iter()
@@ -77,4 +89,13 @@ fn limit(route: &RouteConfig, reader_keeps: bool) -> Option<&'static str> {
     let is_passed_on = route.patience_at_readers.is_some() && reader_keeps;
     let is_limited = route.route.delivery() == DeliveryClass::AtMostOnce && !is_passed_on;
     is_limited.then(|| route.delivery_limit.unwrap_or("as configured"))
+}
+
+/// Like [`limit`], for the messages of peers. The plan of a reader leaves those out, so only its own keys
+/// and its destination limit them.
+fn limit_for_peers(route: &RouteConfig) -> Option<&'static str> {
+    match route.settings.own_policy {
+        Some(own) if own.plan.best().resends() => None,
+        Some(_) | None => limit(route, false),
+    }
 }

@@ -54,6 +54,11 @@ pub(super) fn origin_at_readers(writer: &RouteDraft) -> Origin {
         } else {
             DeadLetterOverflow::Block
         },
+        ordering_unit: if writer.options.ordering_key.is_some() {
+            "key"
+        } else {
+            origin.ordering_unit
+        },
         // Many timers may write to one path.
         buffer: (origin.buffer.0.max(messages), origin.buffer.1.max(bytes)),
         ..origin.clone()

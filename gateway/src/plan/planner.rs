@@ -105,6 +105,7 @@ impl<'a> Planner<'a> {
             own_source: draft.own_source.clone(),
             to: draft.to.clone(),
             delivery_limit: draft.delivery_limit(),
+            ordering_units: resolved.ordering_units(),
             max_hops: options.max_hops.get(),
             descriptor_file: (options.protobuf.as_ref())
                 .map(|protobuf| protobuf.descriptor_file.to_path_buf()),

@@ -1,6 +1,6 @@
 //! Follows the edges of the [graph](super::graph), and resolves each route from those that feed it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use weida_engine::adapter::{
@@ -44,8 +44,14 @@ type NamedOrigin = (RouteId, Origin);
 impl Resolved {
     /// Returns whether the route leaves a backlog at any of its sources.
     pub(super) fn can_wait(&self) -> bool {
-        let mut origins = self.origins.iter();
+        let mut origins = of_routes(&self.origins);
         self.route.plan.best().is_kept() && origins.any(|(_, origin)| origin.flow.can_wait())
+    }
+
+    /// Returns [`RouteConfig::ordering_units`](super::RouteConfig::ordering_units).
+    pub(super) fn ordering_units(&self) -> BTreeSet<&'static str> {
+        let origins = self.origins.iter();
+        origins.map(|(_, origin)| origin.ordering_unit).collect()
     }
 }
 
@@ -113,7 +119,7 @@ impl Feed {
             }
         }
         let routes = || writers.iter().map(|writer| &writer.route);
-        let stamps = writers.iter().map(|writer| writer.stamps.clone());
+        let stamps = declared.iter().map(|writer| writer.stamps.clone());
         Self {
             origins,
             keys,
@@ -174,22 +180,19 @@ fn resolve(
     out: &mut Diagnostics,
 ) -> Option<Resolved> {
     let origins = origins(own, feed);
-    let mut draft = with_origin(own, merge(&origins)?, scope);
+    // An ACL rule must not change how a route treats the messages of other routes. So peers take no
+    // part in its plan, and each of their messages carries its own guarantee.
+    let mut draft = with_origin(own, merge(of_routes(&origins))?, scope);
     if own.is_reader() {
         let keys = Vec::from_iter(&feed.keys);
-        // Peers may also write to an earlier path.
-        let mut of_routes = origins.clone();
-        of_routes.retain(|(name, _)| !is_peer_writer(name));
-        if of_routes.len() < origins.len()
-            && let Some(origin) = merge(&of_routes)
-        {
-            let without_peers = with_origin(own, origin, scope);
-            draft.options = paths::inherit_keys(&without_peers, &keys);
-            draft.source.origin.dead_letter_overflow =
-                without_peers.source.origin.dead_letter_overflow;
-        } else {
-            draft.options = paths::inherit_keys(&draft, &keys);
-        }
+        draft.options = paths::inherit_keys(&draft, &keys);
+    }
+    if origins.iter().any(|(name, _)| is_peer_writer(name)) {
+        // The destination has to confirm their messages too, and templates may name them.
+        let with_peers = with_origin(own, merge(origins.iter())?, scope);
+        draft.to = with_peers.to;
+        draft.sink = with_peers.sink;
+        draft.source.origin.senders = with_peers.source.origin.senders;
     }
     let templates = Templates::parse(&draft, out);
     check_origins(
@@ -266,8 +269,14 @@ fn is_peer_writer(name: &RouteId) -> bool {
     name.as_str().starts_with(PEER_WRITER_PREFIX)
 }
 
-fn merge(origins: &[NamedOrigin]) -> Option<Origin> {
-    let origins = origins.iter().map(|(_, origin)| origin.clone());
+/// Returns the origins other than that of peers, or that one if it is the only one.
+fn of_routes(origins: &[NamedOrigin]) -> impl Iterator<Item = &NamedOrigin> {
+    let has_only_peers = origins.iter().all(|(name, _)| is_peer_writer(name));
+    (origins.iter()).filter(move |(name, _)| has_only_peers || !is_peer_writer(name))
+}
+
+fn merge<'a>(origins: impl Iterator<Item = &'a NamedOrigin>) -> Option<Origin> {
+    let origins = origins.map(|(_, origin)| origin.clone());
     origins.reduce(Origin::merge)
 }
 

@@ -140,7 +140,9 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
         Overflow::Block if settings.spool.takes_late() => {
             return format!("{}, and those at QoS 0 in memory (up to {buffer})", spool());
         }
-        Overflow::Block if spec.spools_for_other_readers && spec.source.origin.acks.is_yes() => {
+        Overflow::Block
+            if is_reader && spec.spools_for_other_readers && spec.source.origin.acks.is_yes() =>
+        {
             return "messages wait at the source, or in the spool if they would hold up another \
                     reader of the path"
                 .to_owned();
@@ -250,7 +252,14 @@ fn ordering(config: &RouteConfig, may_reach_peers: bool) -> String {
         Ordering::Total => "ordered across all topics".to_owned(),
         _ if config.ordering_key.is_some() => "ordered per key".to_owned(),
         Ordering::None | Ordering::PerKey => {
-            format!("ordered per {}", spec.source.origin.ordering_unit)
+            let units = Vec::from_iter(config.ordering_units.iter().copied());
+            match units[..] {
+                [unit] => format!("ordered per {unit}"),
+                _ => format!(
+                    "ordered per {}, depending on the source",
+                    units.join(" or ")
+                ),
+            }
         }
     };
     match spec
