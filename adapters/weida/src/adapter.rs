@@ -364,7 +364,7 @@ fn check_queues(spec: &Spec, out: &mut Diagnostics) {
 /// Checks that routes share a path only if all of them publish at it, or fill a queue there.
 fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
     let mut ends = bound_ends(spec);
-    // That route exists only beside another publisher, which has any error.
+    // That route exists only beside another one, which has any error.
     ends.retain(|end| !end.is_peer_writer);
     let mut first_ends = BTreeMap::<&str, &BoundEnd<'_>>::new();
     for end in &ends {
@@ -468,9 +468,17 @@ fn check_acl(spec: &Spec, out: &mut Diagnostics) {
                     && !path.contains("{peer}")
                     && !usable.contains(&(key, path.clone()))
                 {
+                    let is_pulled = spec.sources.iter().any(|end| {
+                        end.config.weida == *path && end.config.pattern() == SourcePattern::Pull
+                    });
+                    let help = if is_pulled {
+                        "remove this entry; or, to let peers read what other peers push there, \
+                         set `pattern = \"subscribe\"` in the `from` of the path's route"
+                    } else {
+                        "write the whole path of a route, or remove this entry"
+                    };
                     report!(out, warning "W010" at rule.section.item(key, index),
-                        "no route {verb} at {path}";
-                        help: "write the whole path of a route, or remove this entry");
+                        "no route {verb} at {path}"; help: "{help}");
                 }
             }
         }

@@ -52,8 +52,8 @@ pub(crate) struct SourceConfig {
     /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
     /// the rest. The default is `"#"`. Messages and requests on other topics are rejected.
     pub(crate) topic: Option<OneOrMany<String>>,
-    /// How the gateway receives. The default is `subscribe` for a URL and for a path at which routes
-    /// publish, and `pull` for any other path.
+    /// How the gateway receives. The default is `pull` for the only route at a path, if it has no
+    /// `topic` and there is a weida listener. Otherwise it is `subscribe`.
     pub(crate) pattern: Option<SourcePattern>,
     /// The name of a durable subscription to register at the path or URL. It belongs to this
     /// gateway's key, and collects the messages that match `topic` while the route takes none.
@@ -65,8 +65,8 @@ pub(crate) struct SourceConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum SourcePattern {
-    /// The route gets what other routes publish at the path, or subscribes to the publisher at the
-    /// URL.
+    /// The route gets what routes and permitted peers write to the path, or subscribes to the
+    /// publisher at the URL.
     Subscribe,
     /// Peers push messages to the gateway's path.
     Pull,

@@ -299,6 +299,12 @@ impl ActiveRoutes {
             let reader = QueueReader::new(route, config, context, services, registration);
             tasks.push(Box::pin(reader.run(turn, stop)));
         } else if let Some(path) = config.path() {
+            if config.pattern() == SourcePattern::Pull && !route.spec().is_peer_writer() {
+                self.paths.add_reader(Arc::clone(&route), config);
+                if let Some(ended) = self.paths.peer_writer_end(path) {
+                    route.set_predecessor(ended);
+                }
+            }
             for listener in starter.listeners {
                 tasks.extend(source_task(
                     &route,
@@ -395,8 +401,12 @@ impl ActiveRoutes {
         let stop = starter.context.stop_sinks.clone();
         let publish: BoxFuture<'static, ()> = if publishers.has_readers {
             let turn = self.paths.writer_turn(route.id());
+            let shutdown = &starter.context.stop_sources;
+            let is_peer_writer = route.spec().is_peer_writer();
+            let guard = is_peer_writer.then(|| self.paths.peer_writer_guard(path, shutdown));
             let sink = PathSink::new(route, publishers, sink, self.paths.readers(path));
-            Box::pin(sink.run(turn, Arc::clone(&requested), stop))
+            let run = sink.run(turn, Arc::clone(&requested), stop);
+            Box::pin(run.map(move |()| drop(guard)))
         } else {
             let sink = PublishSink {
                 route,

@@ -354,10 +354,15 @@ impl RouteDraft {
             && self.options.overflow.is_none()
     }
 
-    /// Returns whether the route reads a path, and may spool when it would hold up other readers.
+    /// Returns whether the route reads a path, and may spool when it would hold up others there. A route
+    /// into which peers push reads what the path's removed writers still have.
     pub(super) fn spools_for_other_readers(&self) -> bool {
+        let pulls = |from: &AnyEnd| {
+            let address = from.section.text("weida");
+            address.is_some_and(|path| path.starts_with('/')) && self.source.own_path.is_none()
+        };
         self.store_is_durable
-            && self.is_reader()
+            && (self.is_reader() || self.from.iter().any(pulls))
             && matches!(self.options.overflow, None | Some(Overflow::Spill))
             && self.may_acknowledge_from_spool()
     }

@@ -2,7 +2,7 @@
 //!
 //! It is an ordinary writer, whose source receives at the path itself.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
 
 use weida_engine::RouteId;
@@ -13,17 +13,42 @@ use weida_engine::engine::End;
 use super::guarantee::RouteDraft;
 use super::{RouteOptions, RouteScope, ends};
 
-/// Returns the routes of the peers that may write beside the enabled routes among `drafts`.
+/// Returns the routes of the peers that may write where the enabled routes among `drafts` publish or
+/// subscribe.
 pub(super) fn drafts(drafts: &[RouteDraft], scope: RouteScope<'_>) -> Vec<RouteDraft> {
-    let mut seen = HashSet::new();
-    let mut added = Vec::new();
-    for writer in drafts.iter().filter(|draft| draft.options.enabled) {
-        if writer.sink.own_path == Some(OwnPath::Published)
-            && let Some(path) = writer.sink.address.as_deref()
-            && let Some(rule) = scope.peers.publish.naming_rule(path)
-            && seen.insert(path)
+    let enabled = || drafts.iter().filter(|draft| draft.options.enabled);
+    // A route with `pattern = "pull"` or `"reply"` already receives what peers send.
+    let mut taken: HashSet<&str> = enabled()
+        .filter(|route| route.source.own_path.is_none())
+        .filter_map(|route| route.from.as_ref()?.section.text("weida"))
+        .collect();
+    // Like any writer without `max_message_bytes`, a peers' route takes what its readers have asked for.
+    let default = scope.settings.limits.max_message_bytes.get();
+    let mut size_limits = HashMap::new();
+    for reader in enabled().filter(|route| route.is_reader()) {
+        if let Some(path) = reader.source.address.as_deref()
+            && let Some(limit) = reader.options.max_message_bytes
+            && limit.get() > default
         {
-            added.extend(draft(path, rule, scope));
+            let largest = size_limits.entry(path).or_insert(limit);
+            *largest = limit.max(*largest);
+        }
+    }
+    let ends = enabled().flat_map(|route| {
+        [
+            (route.source.own_path, &route.source.address),
+            (route.sink.own_path, &route.sink.address),
+        ]
+    });
+    let mut added = Vec::new();
+    for end in ends {
+        if let (Some(OwnPath::Published), Some(path)) = end
+            && let Some(rule) = scope.peers.publish.naming_rule(path)
+            && taken.insert(path)
+            && let Some(mut writer) = draft(path, rule, scope)
+        {
+            writer.options.max_message_bytes = size_limits.get(path.as_str()).copied();
+            added.push(writer);
         }
     }
     added
@@ -38,7 +63,7 @@ fn draft(path: &str, rule: &Section, scope: RouteScope<'_>) -> Option<RouteDraft
         ("from.pattern", "pull"),
         ("to.weida", path),
     ]);
-    // The path's other writer has reported any problem with it.
+    // The path's other routes have reported any problem with it.
     let mut problems = Diagnostics::default();
     let mut from = ends::read(scope, &section, "from", End::Source, &mut problems)?;
     let mut to = ends::read(scope, &section, "to", End::Sink, &mut problems)?;

@@ -38,7 +38,7 @@ fn count_socket_uses(root: &Section) -> SocketUses {
 }
 
 /// Returns the routes whose tables have no errors, in file order. Each is followed by the route of
-/// its replies. Those for peers, opposite directions and dead letters come last.
+/// its replies. Those for opposite directions, peers and dead letters come last.
 pub(super) fn drafts(scope: RouteScope<'_>, out: &mut Diagnostics) -> Vec<RouteDraft> {
     let mut reader = RouteReader {
         scope,
@@ -46,19 +46,19 @@ pub(super) fn drafts(scope: RouteScope<'_>, out: &mut Diagnostics) -> Vec<RouteD
         socket_uses: count_socket_uses(scope.root),
     };
     let mut drafts = Vec::new();
-    for table in readers::with_default_patterns(&scope.root.sections("route")) {
+    for table in readers::with_default_patterns(scope) {
         if let Some(draft) = reader.draft(table, out) {
             let replies = reader.reply_draft(&draft, out);
             drafts.push(draft);
             drafts.extend(replies);
         }
     }
-    drafts.extend(peer_writers::drafts(&drafts, scope));
     paths::raise_size_limits(&mut drafts, scope.settings.limits.max_message_bytes.get());
     let enabled = drafts.iter().filter(|draft| draft.options.enabled);
     drafts.extend(Vec::from_iter(
         enabled.filter_map(|draft| reader.return_draft(draft, out)),
     ));
+    drafts.extend(peer_writers::drafts(&drafts, scope));
     let dead_letters = drafts
         .iter()
         .filter_map(|draft| reader.dead_letter_draft(draft, out));

@@ -1,20 +1,20 @@
 //! The default `pattern` of a source at a path, which depends on the other routes.
+//!
+//! A route is a reader of its path (`subscribe`), unless it is the only route there and takes every
+//! message. Peers then push straight into it (`pull`), and get its destination's own answer.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use weida_engine::config::Section;
 
-/// Returns the `[[route]]` tables, with `pattern = "subscribe"` in each source that has no pattern
-/// and names a path at which an enabled route publishes.
-pub(super) fn with_default_patterns(routes: &[Section]) -> Vec<Section> {
-    let published: HashSet<&str> = routes
-        .iter()
-        .flat_map(|route| ["to", "reply.to"].map(|key| published_path(route, key)))
-        .flatten()
-        .collect();
+use super::RouteScope;
+
+/// Returns the `[[route]]` tables, with `pattern = "subscribe"` in each reader that has no pattern.
+pub(super) fn with_default_patterns(scope: RouteScope<'_>) -> Vec<Section> {
+    let routes = scope.root.sections("route");
+    let users = PathUsers::new(&routes, scope);
     let complete = |route: &Section| {
-        let is_reader = (route.text("from.weida")).is_some_and(|path| published.contains(path));
-        if is_reader && !route.has("from.pattern") && !route.has("from.subscription") {
+        if users.is_reader(route) {
             route.with_text("from", "pattern", "subscribe")
         } else {
             route.clone()
@@ -23,13 +23,66 @@ pub(super) fn with_default_patterns(routes: &[Section]) -> Vec<Section> {
     routes.iter().map(complete).collect()
 }
 
-fn published_path<'a>(route: &'a Section, key: &str) -> Option<&'a str> {
-    let path = route.text(&format!("{key}.weida"))?;
-    let publishes = matches!(
-        route.text(&format!("{key}.pattern")),
-        None | Some("publish")
-    );
+/// What the enabled routes do at the gateway's paths.
+#[derive(Default)]
+struct PathUsers<'a> {
+    published: HashSet<&'a str>,
+    /// The paths that routes serve with another pattern, such as a queue.
+    served: HashSet<&'a str>,
+    /// The number of routes that would get what peers push to each path.
+    receivers: HashMap<&'a str, usize>,
+    has_listener: bool,
+}
+
+impl<'a> PathUsers<'a> {
+    fn new(routes: &'a [Section], scope: RouteScope<'_>) -> Self {
+        // A listener with an error counts too, so that it causes no further ones.
+        let listeners = scope.root.sections("listener");
+        let mut users = Self {
+            has_listener: (listeners.iter()).any(|table| table.text("protocol") == Some("weida")),
+            ..Self::default()
+        };
+        for route in routes.iter().filter(|route| is_enabled(route)) {
+            for key in ["to", "reply.to"] {
+                let paths = match route.text(&format!("{key}.pattern")) {
+                    None | Some("publish") => &mut users.published,
+                    Some(_) => &mut users.served,
+                };
+                paths.extend(own_path(route, key));
+            }
+            let Some(path) = own_path(route, "from") else {
+                continue;
+            };
+            let subscribes = route.text("from.pattern") == Some("subscribe");
+            let is_named = scope.peers.publish.naming_rule(path).is_some();
+            if lacks_pattern(route) || (subscribes && is_named) {
+                *users.receivers.entry(path).or_default() += 1;
+            }
+        }
+        users
+    }
+
+    fn is_reader(&self, route: &Section) -> bool {
+        let Some(path) = own_path(route, "from") else {
+            return false;
+        };
+        let is_alone = self.receivers.get(path).is_none_or(|count| *count == 1);
+        let can_pull = self.has_listener && is_alone && !route.has("from.topic");
+        lacks_pattern(route)
+            && (self.published.contains(path) || !(can_pull || self.served.contains(path)))
+    }
+}
+
+fn own_path<'a>(route: &'a Section, key: &str) -> Option<&'a str> {
+    let address = route.text(&format!("{key}.weida"))?;
+    address.starts_with('/').then_some(address)
+}
+
+fn lacks_pattern(route: &Section) -> bool {
+    !route.has("from.pattern") && !route.has("from.subscription")
+}
+
+fn is_enabled(route: &Section) -> bool {
     // An environment variable sets the key as text.
-    let is_disabled = route.text("enabled") == Some("false") || route.to_json()["enabled"] == false;
-    (path.starts_with('/') && publishes && !is_disabled).then_some(path)
+    route.text("enabled") != Some("false") && route.to_json()["enabled"] != false
 }

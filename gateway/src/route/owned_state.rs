@@ -38,8 +38,8 @@ impl OwnedState {
         }
         let id = &self.route;
         if id.starts_with(PEER_WRITER_PREFIX) {
-            return "let a route write to its path again, and name the path in the `publish` of \
-                    an ACL rule"
+            return "let a route write to its path or subscribe there, and name the path in the \
+                    `publish` of an ACL rule"
                 .to_owned();
         }
         let mut advice = format!("add `id = {id:?}` to its route");

@@ -7,6 +7,7 @@
 //! | unchanged | Nothing. |
 //! | rebuilt, because it or one of its components changed | Its engine gets new settings and new source and sink handles, and keeps its messages. |
 //! | removed | It has `drain_timeout` to deliver its messages, and is then closed. It is forgotten once it has nothing in the store. |
+//! | removed, and peers now push into a reader of its path | It first passes all its messages to that route, which waits for them. |
 
 mod orphans;
 mod pauses;
@@ -26,7 +27,8 @@ use weida_engine::adapter::{
     Acks, AnyEnd, AnySpec, FanOut, Process, QueueStorage, Retirement, RouteStats, Upstream,
 };
 use weida_engine::{
-    Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle, TaskScope,
+    Pattern, Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle,
+    TaskScope,
 };
 use weida_net::RemovedRoutes;
 
@@ -87,6 +89,18 @@ impl RouteSet {
 
     pub(crate) fn get(&self, id: &RouteId) -> Option<&Arc<RouteHandle>> {
         self.routes.get(*self.by_id.get(id)?)
+    }
+
+    /// Returns the route that receives the pushes which `removed` wrote to the readers of its path.
+    fn successor_of(&self, removed: &RouteConfig) -> Option<Arc<RouteShared>> {
+        if !removed.is_peer_writer() || !removed.sink.has_readers() {
+            return None;
+        }
+        let successor = self.routes.iter().find(|route| {
+            let config = route.config();
+            config.pattern() == Pattern::Pull && config.source.address == removed.sink.address
+        });
+        successor.map(|route| Arc::clone(route.shared()))
     }
 
     /// Returns the routes of `config` that are new or different.
@@ -227,6 +241,7 @@ impl RouteRegistry {
             let caller = old.config().replies_of().and_then(|id| before.get(id));
             let caller =
                 caller.map(|caller| (caller.engine().clone(), tokens.get(caller.id()).cloned()));
+            let successor = table.successor_of(old.config());
             let drained = CancellationToken::new();
             tokens.insert(old.id().clone(), drained.clone());
             let guard = drained.clone().drop_guard();
@@ -238,6 +253,9 @@ impl RouteRegistry {
                         let _: Result<(), _> = timeout(delivery_time, caller.finished()).await;
                     }
                     None => {}
+                }
+                if let Some(successor) = successor {
+                    hand_over(&route, &successor).await;
                 }
                 drain_removed_route(&route, delivery_time).await;
                 if route.ends().is_active() {
@@ -300,6 +318,26 @@ fn delivery_time(route: &RouteConfig, next: &Config) -> Duration {
         next.settings.drain_timeout / 4
     } else {
         next.gateway.drain_timeout.get()
+    }
+}
+
+/// Waits until a removed route is empty, or can no longer deliver to its `successor`.
+///
+/// There is no time limit. The successor takes no pushes meanwhile, and one that is full would have kept
+/// the same messages waiting.
+async fn hand_over(route: &RouteHandle, successor: &RouteShared) {
+    let engine = route.engine();
+    let can_deliver = || {
+        let is_running = route.ends().is_active() && !engine.is_closed() && !engine.is_paused();
+        is_running && !successor.is_stopped()
+    };
+    while can_deliver() {
+        let received = engine.counters().received;
+        sleep(QUIET_TIME).await;
+        let counters = engine.counters();
+        if counters.received == received && counters.queued == 0 && engine.unfinished() == 0 {
+            return;
+        }
     }
 }
 

@@ -349,6 +349,8 @@ fn reader_of_a_path_needs_no_pattern_and_no_word_about_peers() {
     let printed = stdout(&check_with(""));
     assert!(printed.contains("through /plant"), "{printed}");
     assert!(!printed.contains("crate"), "{printed}");
-    let errors = stderr(&check_with("enabled = false"));
-    assert!(errors.contains("no weida listener serves"), "{errors}");
+    let without_writer = check_with("enabled = false");
+    let warning = stderr(&without_writer);
+    assert!(without_writer.status.success(), "{warning}");
+    assert!(warning.contains("no route writes to /plant"), "{warning}");
 }

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 use weida::Trust;
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
@@ -22,7 +22,7 @@ use weida_engine::config::{Bind, Limits, NamedPeer};
 use weida_engine::metrics::MetricsScope;
 use weida_engine::{BoxFuture, Component, ComponentContext, RouteId, RouteTable};
 
-use super::{Spec, WeidaAdapter, bound_ends};
+use super::{Spec, WeidaAdapter, bound_ends, paths};
 use crate::listener::{Listener, max_message_bytes};
 use crate::metrics::{RuntimeMetrics, peer_connections};
 use crate::routes::{ActiveRoutes, RouteChanges};
@@ -249,12 +249,9 @@ impl Component<WeidaAdapter> for WeidaComponent {
         cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
         check_restart_only_keys(plan.current, plan.next)?;
-        Ok(Some(Box::new(PreparedUpdate::prepare(
-            &self.0,
-            plan.next,
-            plan.recreated_routes,
-            &cx,
-        )?)))
+        let mut update = PreparedUpdate::prepare(&self.0, plan.next, plan.recreated_routes, &cx)?;
+        update.closed_to_wildcards = paths::closed_to_wildcards(plan.current, plan.next);
+        Ok(Some(Box::new(update)))
     }
 
     fn removed(&self, _routes_moved: bool, _next_routes: &[RouteId]) {
@@ -344,6 +341,8 @@ struct PreparedUpdate {
     routes: RouteChanges,
     route_table: Arc<dyn RouteTable>,
     tasks: Vec<BoxFuture<'static, ()>>,
+    /// The paths to which peers can no longer push by a wildcard.
+    closed_to_wildcards: Vec<String>,
 }
 
 impl PreparedUpdate {
@@ -375,6 +374,7 @@ impl PreparedUpdate {
             routes: RouteChanges::prepare(spec, rebuilt_routes, cx)?,
             route_table: Arc::clone(&cx.routes),
             tasks: Vec::new(),
+            closed_to_wildcards: Vec::new(),
         })
     }
 
@@ -401,6 +401,14 @@ impl PreparedUpdate {
             listener.configure(&self.acl, &self.peers, published);
             listener.access().reload(&self.limits);
             tasks.extend(listener.serve_acl_queries(context));
+        }
+        for path in &self.closed_to_wildcards {
+            warn!(
+                code = "WEI015",
+                path,
+                "peers with only `publish = [\"*\"]` can no longer push to this path; add it to \
+                 `publish` in their ACL rule"
+            );
         }
         let mut active = self.shared.active.lock();
         let changes = std::mem::take(&mut self.routes);

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weida_core::validate_endpoint_path;
-use weida_engine::access::acl::{PathAccess, PathGrants};
+use weida_engine::access::acl::{AclRule, PathAccess, PathGrants};
 use weida_engine::access::auth::PrincipalKind;
-use weida_engine::adapter::{RETURN_SUFFIX, RouteEndSpec};
+use weida_engine::adapter::{OwnPath, RETURN_SUFFIX, RouteEndSpec};
 use weida_engine::config::{Diagnostics, Section, nearest};
 use weida_engine::report;
 
@@ -22,7 +22,7 @@ const MAX_SUGGESTIONS: usize = 16;
 
 pub(super) fn check(spec: &Spec, out: &mut Diagnostics) {
     let mut users = PathUsers::new(spec);
-    // The route for a path's peers exists only beside another writer, which has any warning.
+    // The route for a path's peers exists only beside another route, which has any warning.
     for source in spec.sources.iter().filter(|end| !end.spec.is_peer_writer()) {
         users.check_reader(source, out);
         users.check_receiver(source, out);
@@ -35,6 +35,48 @@ pub(super) fn check(spec: &Spec, out: &mut Diagnostics) {
 /// Returns the keys of `from` with which a route reads what other routes write to `path`.
 pub(super) fn reader_keys(spec: &Spec, path: &str) -> Option<&'static str> {
     keys_for(*written_paths(spec).get(path)?)
+}
+
+/// Returns the paths to which `current` lets peers push by a wildcard, and `next` needs a rule with the
+/// path's name, because it has writers or readers there.
+pub(super) fn closed_to_wildcards(current: &Spec, next: &Spec) -> Vec<String> {
+    let mut rules = next.acl.clone();
+    for rule in &mut rules {
+        rule.publish.retain(|pattern| pattern == "*");
+    }
+    let wildcards = path_access(next, &rules).publish;
+    let sinks = next.sinks.iter().map(|end| &end.spec.sink);
+    let sources = next.sources.iter().map(|end| &end.spec.source);
+    let published: BTreeSet<&str> = (sinks.map(|sink| (sink.own_path, &sink.address)))
+        .chain(sources.map(|source| (source.own_path, &source.address)))
+        .filter(|(kind, _)| *kind == Some(OwnPath::Published))
+        .filter_map(|(_, path)| path.as_deref())
+        .collect();
+    (pulled_paths(current).difference(&pulled_paths(next)))
+        .filter(|path| published.contains(*path) && wildcards.allows(path))
+        .map(|path| (*path).to_owned())
+        .collect()
+}
+
+/// Returns the paths at which peers push straight into a route.
+fn pulled_paths(spec: &Spec) -> BTreeSet<&str> {
+    (spec.sources.iter())
+        .filter(|end| end.config.pattern() == SourcePattern::Pull && !end.spec.is_peer_writer())
+        .filter_map(|end| end.config.path())
+        .collect()
+}
+
+/// Returns what `rules` let peers do at the listeners of `spec`.
+fn path_access(spec: &Spec, rules: &[AclRule]) -> PathAccess {
+    let listeners = spec.instances.iter().map(|listener| {
+        let kinds: &[PrincipalKind] = if listener.options.require_client_identity {
+            &[PrincipalKind::Peer]
+        } else {
+            &[PrincipalKind::Anonymous]
+        };
+        (&*listener.name, kinds)
+    });
+    PathAccess::new(listeners, rules, &spec.settings.peers)
 }
 
 const fn keys_for(writer: SinkPattern) -> Option<&'static str> {
@@ -80,18 +122,10 @@ struct PathUsers<'a> {
 
 impl<'a> PathUsers<'a> {
     fn new(spec: &'a Spec) -> Self {
-        let listeners = spec.instances.iter().map(|listener| {
-            let kinds: &[PrincipalKind] = if listener.options.require_client_identity {
-                &[PrincipalKind::Peer]
-            } else {
-                &[PrincipalKind::Anonymous]
-            };
-            (&*listener.name, kinds)
-        });
         let readers = spec.sources.iter().filter(|end| !feeds_own_path(end));
         Self {
             spec,
-            peers: PathAccess::new(listeners, &spec.acl, &spec.settings.peers),
+            peers: path_access(spec, &spec.acl),
             written: written_paths(spec),
             read: readers.map(|end| end.config.weida.as_str()).collect(),
             suggestions_left: MAX_SUGGESTIONS,
@@ -123,11 +157,18 @@ impl<'a> PathUsers<'a> {
                     SinkPattern::Subscriptions => ", pattern = \"subscriptions\"",
                     SinkPattern::Publish | SinkPattern::Push | SinkPattern::Request => "",
                 };
+                let for_peers = if self.spec.instances.is_empty() {
+                    ADD_LISTENER.to_owned()
+                } else if wanted == SinkPattern::Publish {
+                    format!("add {path:?} to `publish` in an `[[acl]]` rule")
+                } else {
+                    format!("write only `from = {{ weida = {path:?} }}`")
+                };
                 let similar = self.suggest_written(path);
                 report!(out, warning "W031" at location,
                     "no route writes to {path}, so this route gets no messages";
                     help: "{similar}add a route with `to = {{ weida = {path:?}{pattern} }}`; to \
-                           receive from peers, write only `from = {{ weida = {path:?} }}`");
+                           receive from peers, {for_peers}");
             }
         }
     }

@@ -10,6 +10,9 @@
 //! A published path stores nothing. The sink of each writer pushes a copy of the envelope into every
 //! reader, and completes the delivery when all of them have acknowledged it. [`pace`] decides whether
 //! a slow reader makes the writer wait, or spools.
+//!
+//! A reload may leave one route at a path, into which peers then push directly. That route reads what the
+//! removed writers still have, and takes new pushes when the peers' former route has ended.
 
 mod copy;
 mod feed;
@@ -26,6 +29,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
 use tokio::sync::{Mutex, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use weida_core::Filter;
 use weida_engine::RouteId;
 
@@ -48,19 +52,22 @@ type Readers = Vec<Arc<Reader>>;
 #[derive(Default)]
 pub(super) struct Paths {
     readers: Readers,
+    /// The paths at which the routes of the next or the active configuration publish.
+    written: HashSet<String>,
     /// The readers that the writers of each published path see.
     published: HashMap<String, watch::Sender<Readers>>,
     consumer_turns: HashMap<RouteId, Weak<Mutex<()>>>,
     writer_turns: HashMap<RouteId, Weak<Mutex<Resends>>>,
+    /// For each path, what the sinks of its peers' route hold, and the token that it cancels.
+    peer_writers: HashMap<String, (Weak<DropGuard>, CancellationToken)>,
 }
 
 impl Paths {
-    /// Forgets the paths and the readers that the next configuration removes or replaces.
-    ///
-    /// The removed writers of a path that is no longer published keep its last readers. Without
-    /// readers they would filter out their backlog while they drain.
-    pub(super) fn retain(&mut self, published: &HashSet<&String>, unchanged: &HashSet<RouteId>) {
-        self.published.retain(|path, _| published.contains(path));
+    /// Forgets the readers that the next configuration removes or replaces.
+    pub(super) fn retain(&mut self, written: &HashSet<&String>, unchanged: &HashSet<RouteId>) {
+        self.written = written.iter().copied().cloned().collect();
+        self.peer_writers
+            .retain(|_, (guard, _)| guard.strong_count() > 0);
         self.readers
             .retain(|reader| unchanged.contains(reader.route.id()));
         self.consumer_turns
@@ -84,17 +91,46 @@ impl Paths {
 
     /// Shows the new readers to the writers. Call this when the routes are active: before that, a
     /// reader would take messages without its `when` and its other expressions.
-    pub(super) fn commit(&self) {
-        let mut by_path = HashMap::<_, Readers>::new();
+    pub(super) fn commit(&mut self) {
+        let mut by_path = HashMap::<&str, Readers>::new();
         for reader in &self.readers {
-            by_path
-                .entry(&reader.path)
-                .or_default()
-                .push(Arc::clone(reader));
+            let of_path = by_path.entry(reader.path.as_str()).or_default();
+            of_path.push(Arc::clone(reader));
         }
-        for (path, readers) in &self.published {
-            readers.send_replace(by_path.remove(path).unwrap_or_default());
+        self.published.retain(|path, sender| {
+            let readers = by_path.remove(path.as_str()).unwrap_or_default();
+            // The removed writers of a path that no route reads any more keep its last readers.
+            // Without readers they would filter out their backlog while they drain.
+            let has_ended = readers.is_empty() || sender.is_closed();
+            if has_ended && !self.written.contains(path) {
+                return false;
+            }
+            sender.send_replace(readers);
+            true
+        });
+    }
+
+    /// Returns the guard that each sink of the peers' route at `path` holds while it runs.
+    pub(super) fn peer_writer_guard(
+        &mut self,
+        path: &str,
+        shutdown: &CancellationToken,
+    ) -> Arc<DropGuard> {
+        let known = self.peer_writers.get(path);
+        if let Some(guard) = known.and_then(|(guard, _)| guard.upgrade()) {
+            return guard;
         }
+        // In a shutdown, the route that waits has to store the pushes that have arrived.
+        let ended = shutdown.child_token();
+        let guard = Arc::new(ended.clone().drop_guard());
+        self.peer_writers
+            .insert(path.to_owned(), (Arc::downgrade(&guard), ended));
+        guard
+    }
+
+    /// Returns the token that is cancelled when the peers' route at `path` has ended, if there is one.
+    pub(super) fn peer_writer_end(&self, path: &str) -> Option<CancellationToken> {
+        self.peer_writers.get(path).map(|(_, ended)| ended.clone())
     }
 
     /// Returns the lock that a route holds while it consumes a queue. With it, the route's next

@@ -1,7 +1,8 @@
 //! A route, as its weida source or sink uses it.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_engine::adapter::{DeliveryReports, RouteSpec, RouteStats};
 use weida_engine::engine::RouteSettings;
@@ -23,6 +24,8 @@ pub(crate) struct WeidaRoute {
     streams: Arc<()>,
     /// The handle from which the others are forked. It never carries a message.
     source: SourceHandle,
+    /// Cancelled when the removed route that received at this route's path has passed on its messages.
+    predecessor: OnceLock<CancellationToken>,
 }
 
 impl WeidaRoute {
@@ -36,6 +39,7 @@ impl WeidaRoute {
             spec: Arc::clone(spec),
             sites: cx.shared(),
             streams: Arc::default(),
+            predecessor: OnceLock::new(),
         }))
     }
 
@@ -62,6 +66,16 @@ impl WeidaRoute {
 
     pub(crate) fn reports(&self) -> &DeliveryReports {
         self.stats.reports()
+    }
+
+    /// Lets the route take no pushes until `ended` is cancelled. Later calls have no effect.
+    pub(crate) fn set_predecessor(&self, ended: CancellationToken) {
+        self.predecessor.get_or_init(|| ended);
+    }
+
+    /// Returns the token to wait for, if a push would now overtake earlier ones.
+    pub(crate) fn predecessor(&self) -> Option<&CancellationToken> {
+        self.predecessor.get().filter(|ended| !ended.is_cancelled())
     }
 
     /// Counts a message that enters the route, and adds the name of its sender.

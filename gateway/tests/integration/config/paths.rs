@@ -2,9 +2,10 @@
 
 use tokio::time::Instant;
 use weida_engine::DeliveryClass::{AtLeastOnce, AtMostOnce};
+use weida_engine::adapter::RETURN_SUFFIX;
 use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use weida_engine::{AckOn, Envelope, Guarantee, PriorGuarantee, RouteId, SourceKind, Topic};
-use weida_gateway::config::RouteConfig;
+use weida_gateway::config::{Config, RouteConfig};
 
 use crate::common::config::{assert_valid, codes, load_with, repository_path};
 
@@ -14,6 +15,8 @@ broker = [
     { name = 'b', url = 'mqtt://b' },
     { name = 'nats', url = 'nats://nats' },
     { name = 'rabbit', url = 'amqps://rabbit' },
+    { name = 'kafka', url = 'kafka://kafka' },
+    { name = 'db', url = 'postgres://gateway@localhost/plant' },
 ]";
 const A: &str = "broker = 'a', topic = 'plant/#'";
 const B: &str = "broker = 'b', topic = 'plant/#'";
@@ -257,6 +260,7 @@ fn mistakes_at_a_path_are_reported() {
     for (routes, expected) in [
         (&[(A, WRITE)][..], &["W031"][..]),
         (&[(READ, TO_B)], &["W031"]),
+        (&[(WRITE, TO_B)], &["W031"]),
         (&[(A, queue)], &["W031"]),
         (&[(A, WRITE), (READ, TO_A)], &["W024"]),
         (&[(A, WRITE), (B, WRITE), (READ, TO_A)], &[]),
@@ -323,49 +327,102 @@ fn only_a_rule_that_names_the_path_lets_peers_write() {
     }
 }
 
+/// Loads `routes` with a rule that lets peers write to `path`, which may be the wildcard.
+fn with_peers_at(path: &str, routes: &str) -> Config {
+    let rule = with_rule(&format!("principals = ['peer:*']\npublish = ['{path}']"));
+    let loaded = load_with(&format!("{routes}{rule}"), &[]);
+    loaded.expect("at most warnings").0
+}
+
+#[test]
+fn path_without_a_writing_route_keeps_its_readers_and_its_peers() {
+    let filtered = "weida = '/p', topic = 'a.#'";
+    let pull = "weida = '/p', pattern = 'pull'";
+    for (sources, allowed, expected) in [
+        (&[WRITE][..], "/p", &["pull"][..]),
+        (&[WRITE, WRITE], "/p", &["subscribe", "subscribe", "pull"]),
+        (&[filtered], "/p", &["subscribe", "pull"]),
+        (&[READ], "/p", &["subscribe", "pull"]),
+        (&[READ, WRITE], "/p", &["subscribe", "subscribe", "pull"]),
+        (&[READ, pull], "/p", &["subscribe", "pull"]),
+        (&[WRITE, filtered], "*", &["subscribe", "subscribe"]),
+        (&[READ, WRITE], "*", &["subscribe", "pull"]),
+    ] {
+        let routes = Vec::from_iter(sources.iter().map(|source| (*source, TO_B)));
+        let config = with_peers_at(allowed, &with_routes(&routes));
+        let patterns = (config.routes.iter()).map(|route| route.pattern().to_string());
+        assert_eq!(Vec::from_iter(patterns), expected, "{sources:?} {allowed}");
+    }
+    let disabled = with_routes(&[(WRITE, TO_B), (filtered, TO_B)]) + "enabled = false";
+    assert!(!with_peers_at("/p", &disabled).routes[0].is_reader());
+}
+
+#[test]
+fn peers_may_write_beside_the_opposite_direction_of_a_socket() {
+    let socket = "{ name = 'dealer', protocol = 'zmq', url = 'tcp://z:1', pattern = 'dealer' },";
+    let routes = with_routes(&[(WRITE, "socket = 'dealer'")]);
+    let routes = routes.replace("broker = [", &format!("broker = [{socket}"));
+    let config = with_peers_at(&format!("/p{RETURN_SUFFIX}"), &routes);
+    assert!(config.routes.iter().any(|route| route.is_peer_writer()));
+}
+
 #[test]
 fn reader_loses_nothing_because_peers_may_write() {
     let carrier = format!("dead_letter.to = {{ {TO_A} }}");
-    for (source, keys) in [
-        (A, ""),
-        (A, "overflow = 'spill'"),
-        (A, "delivery = 'at-most-once'"),
-        (SUBJECT, "overflow = 'drop-oldest'"),
-        (QUEUE, "on_unroutable = 'drop'\ndead_letter.to = 'discard'"),
-        (QUEUE, "ordering = 'total'\ndead_letter.to = 'stop'"),
-        (QUEUE, &carrier),
+    let stream = "broker = 'nats', stream = 'PLANT'";
+    let stamp = "transform = '{\"time\": received_at, \"value\": json.value}'";
+    let table = "broker = 'db', table = 'readings'";
+    for (source, keys, to) in [
+        (A, "", TO_B),
+        (A, "overflow = 'spill'", TO_B),
+        (A, "delivery = 'at-most-once'", TO_B),
+        (A, stamp, table),
+        (SUBJECT, "", TO_B),
+        (SUBJECT, "overflow = 'drop-oldest'", TO_B),
+        (
+            QUEUE,
+            "on_unroutable = 'drop'\ndead_letter.to = 'discard'",
+            TO_B,
+        ),
+        (QUEUE, "ordering = 'total'\ndead_letter.to = 'stop'", TO_B),
+        (QUEUE, &carrier, TO_B),
+        (stream, "", TO_B),
+        ("broker = 'kafka', topic = 'plant'", "", TO_B),
+        ("every = '1s'", "", TO_B),
     ] {
-        let [alone, shared] = ["*", "/p"].map(|path| {
-            let rule = with_rule(&format!("principals = ['peer:*']\npublish = ['{path}']"));
-            let text = with_routes(&[(READ, TO_B), (source, WRITE)]) + keys + &rule;
-            let (config, _) = load_with(&text, &[]).expect("at most warnings");
-            config.routes[0].clone()
-        });
-        let inherited = |reader: &RouteConfig| {
-            let settings = &reader.settings;
-            let dead_letters = (reader.dead_letter_route.clone(), reader.dead_letter_bounds);
-            let policies = (settings.overflow, settings.ordering, settings.on_unroutable);
-            (reader.loss, policies, settings.spool, dead_letters)
-        };
-        assert_eq!(inherited(&shared), inherited(&alone), "{keys}");
-        let mut pushed = Envelope::new(Topic::default(), "x".into(), Instant::now());
-        pushed.prior_guarantee = Some(PriorGuarantee {
-            resends: true,
-            ..PriorGuarantee::default()
-        });
-        let guarantee = shared.settings.guarantee(&pushed);
-        assert_eq!(guarantee, Guarantee::AtLeastOnce, "{keys}");
+        for own_keys in ["", "timeout = '1h'"] {
+            let routes = with_routes(&[(READ, to), (source, WRITE)]) + keys;
+            let routes = routes.replace("'r0'", &format!("'r0'\n{own_keys}"));
+            let [alone, shared] =
+                ["*", "/p"].map(|path| with_peers_at(path, &routes).routes[0].clone());
+            let case = format!("{source} {keys} {own_keys}");
+            assert_eq!(shared.settings, alone.settings, "{case}");
+            let rest = |reader: &RouteConfig| {
+                let dead_letters = (reader.dead_letter_route.clone(), reader.dead_letter_bounds);
+                let columns = reader.route.arrival_columns.clone();
+                (reader.loss, reader.route.ack_on, dead_letters, columns)
+            };
+            assert_eq!(rest(&shared), rest(&alone), "{case}");
+            assert_eq!(alone.route.arrival_columns.is_empty(), to != table);
+
+            let mut pushed = Envelope::new(Topic::default(), "x".into(), Instant::now());
+            pushed.prior_guarantee = Some(PriorGuarantee {
+                resends: true,
+                ..PriorGuarantee::default()
+            });
+            let guarantee = shared.settings.guarantee(&pushed);
+            assert_eq!(guarantee, Guarantee::AtLeastOnce, "{case}");
+            let dead_letter = shared.settings.policy_for(&pushed).dead_letter;
+            assert_ne!(dead_letter, DeadLetterTarget::Discard, "{case}");
+        }
     }
 }
 
 #[test]
 fn reader_of_a_later_path_keeps_its_dead_letter_limits_if_peers_may_write() {
     let routes = with_routes(&[(READ_NEXT, TO_B), (READ, WRITE_NEXT), (A, WRITE)]);
-    let [alone, shared] = ["*", "/p"].map(|path| {
-        let rule = with_rule(&format!("principals = ['peer:*']\npublish = ['{path}']"));
-        let (config, _) = load_with(&(routes.clone() + &rule), &[]).expect("at most warnings");
-        config.routes[0].dead_letter_bounds
-    });
+    let [alone, shared] =
+        ["*", "/p"].map(|path| with_peers_at(path, &routes).routes[0].dead_letter_bounds);
     assert_eq!(shared, alone);
 }
 

@@ -329,3 +329,23 @@ fn check_prints_the_guarantee_from_each_outer_source() {
         assert!(reader.contains(line), "{printed}");
     }
 }
+
+#[test]
+fn check_prints_the_ordering_unit_of_each_writer() {
+    let kafka = "[[broker]]\nname = 'kafka'\nurl = 'kafka://localhost'
+        [[route]]\nname = 'log'\nfrom = { broker = 'kafka', topic = 'plant' }
+        to = { weida = '/plant' }";
+    let out = reader("out", "pattern = 'subscribe'");
+    for (mqtt_keys, kafka_keys, unit) in [
+        ("enabled = false", "", "record key"),
+        ("enabled = false", "ordering_key = '{topic}'", "key"),
+        ("", "", "record key or topic, depending on the source"),
+    ] {
+        let routes = format!("{mqtt_keys}\n{kafka}\n{kafka_keys}\n{out}");
+        let gateway = Gateway::builder().config(&config("publish", &routes));
+        let printed = gateway.stdout_of("check");
+        let (_, reader) = printed.split_once("route out: ").unwrap();
+        let line = reader.lines().next().unwrap();
+        assert!(line.contains(&format!("ordered per {unit}")), "{line}");
+    }
+}

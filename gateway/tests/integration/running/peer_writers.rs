@@ -1,10 +1,12 @@
 //! Peers that write to a path beside routes, and the tools that follow a path.
 
 use std::io::{BufRead as _, BufReader};
+use std::ops::Range;
 use std::process::Stdio;
+use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::gateway::base_config;
 use weida_testkit::raw_mqtt::{Client, encode_string, packet, puback};
@@ -17,9 +19,12 @@ to = { weida = '/plant', topic = 'plant.{rest}' }";
 
 const TOPIC_AT_READER: &str = "out/plant/7";
 
-/// Runs a gateway at whose path every peer may do anything by a wildcard, and `key` by name.
-async fn gateway(key: &str, routes: &str) -> Gateway {
-    Gateway::run(&base_config(&format!(
+/// Longer than a removed route may take to deliver and to spool, with a `drain_timeout` of a second.
+const BEYOND_DRAIN: Duration = Duration::from_secs(4);
+
+/// Configures a gateway at whose path every peer may do anything by a wildcard, and `key` by name.
+fn config(key: &str, routes: &str) -> String {
+    base_config(&format!(
         "[store]\nmin_free_disk = '0B'
         [[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:0'
         [[acl]]\nlistener = 'weida'\nprincipals = ['peer:{key}']\npublish = ['/plant']
@@ -27,8 +32,16 @@ async fn gateway(key: &str, routes: &str) -> Gateway {
         [[route]]\nname = 'archive'\nfrom = {{ weida = '/plant' }}
         to = {{ listener = 'mqtt', topic = 'out/{{topic}}' }}
         {routes}"
-    )))
-    .await
+    ))
+}
+
+async fn gateway(key: &str, routes: &str) -> Gateway {
+    Gateway::run(&config(key, routes)).await
+}
+
+async fn gateway_with_short_drain(key: &str, routes: &str) -> Gateway {
+    let config = config(key, routes).replace("[gateway]", "[gateway]\ndrain_timeout = '1s'");
+    Gateway::run(&config).await
 }
 
 struct Program {
@@ -112,9 +125,8 @@ async fn named_peer_reaches_the_routes_and_peers_that_read_the_path() {
     gateway.assert_counters_balance().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn another_gateway_writes_over_its_link() {
-    let hub = gateway(&Program::new().key, WRITER).await;
+/// Runs a gateway that pushes its clients' messages to the path of `hub`, and lets it do that.
+async fn site_of(hub: &Gateway) -> Gateway {
     let site = Gateway::run(&base_config(&format!(
         "[store]\nmin_free_disk = '0B'
         [[route]]\nname = 'up'\nfrom = {{ listener = 'mqtt', topic = 'plant/#' }}
@@ -128,6 +140,13 @@ async fn another_gateway_writes_over_its_link() {
         key.as_str().unwrap()
     );
     hub.reload_with("principals = ['peer:sha256", &rule).await;
+    site
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_gateway_writes_over_its_link() {
+    let hub = gateway(&Program::new().key, WRITER).await;
+    let site = site_of(&hub).await;
     let mut archive = archive(&hub).await;
     let (_, received) = tokio::join!(
         send_from_device(&site, "plant/7", b"1"),
@@ -160,6 +179,153 @@ async fn one_reload_adds_the_first_writer_or_removes_the_last() {
             .await;
     }
     push_to_archive(&pusher, &mut archive, "alone").await;
+    assert_eq!(gateway.wait_for_log("WEI015").await["path"], "/plant");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_and_peers_stay_when_the_last_writer_is_removed() {
+    let program = Program::new();
+    let sevens = "[[route]]\nname = 'sevens'\nfrom = { weida = '/plant', topic = '*.7' }
+        to = { listener = 'mqtt', topic = 'sevens' }";
+    let gateway = gateway(&program.key, &format!("{sevens}\n{WRITER}")).await;
+    let mut archive = archive(&gateway).await;
+    let mut sevens = Client::connect(gateway.mqtt_port, "sevens").await;
+    sevens.subscribe("sevens").await;
+    let subscriber = program.runtime.subscriber(program.tls.clone());
+    subscriber.subscribe("#").await.unwrap();
+    let url = format!("{}/plant", gateway.weida);
+    subscriber.connect(&url).await.unwrap();
+    let status = "/api/v1/status";
+    gateway.wait_for_page(status, "\"peers\":1", TIMEOUT).await;
+    let pusher = program.pusher(&gateway).await;
+
+    gateway.reload_with(WRITER, "").await;
+    gateway.stdout_of("check --strict");
+    let ((), filtered) = tokio::join!(
+        push_to_archive(&pusher, &mut archive, "1"),
+        sevens.acknowledge_next("sevens")
+    );
+    assert_eq!(filtered, "1");
+    let copy = timeout(TIMEOUT, subscriber.recv()).await.unwrap().unwrap();
+    assert_eq!(copy.collect(8).await.unwrap(), b"1");
+}
+
+async fn push_unconfirmed(pusher: &Pusher, numbers: Range<usize>) {
+    for number in numbers {
+        let meta = TransferMeta::default().with_topic("plant.7");
+        pusher.send_with(meta, number.to_string()).await.unwrap();
+    }
+}
+
+async fn wait_until_received(gateway: &Gateway, route: &str, count: usize) {
+    let page = format!("routes/{route}");
+    let has_received = || async {
+        let received = gateway.get(&page).await["received"].as_u64();
+        received.filter(|received| *received >= count as u64)
+    };
+    let found = eventually_some(has_received, TIMEOUT).await;
+    assert!(found.is_some(), "{}", gateway.get(&page).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_of_a_peer_stays_in_order_when_its_last_reader_takes_over() {
+    const BACKLOG: usize = 200;
+    let other = "[[route]]\nname = 'other'\nfrom = { weida = '/plant' }\nwhen = 'false'
+        to = { listener = 'mqtt', topic = 'other' }";
+    for (keys, removed) in [("", WRITER), ("overflow = 'block'", WRITER), ("", other)] {
+        let program = Program::new();
+        let gateway = gateway_with_short_drain(&program.key, &format!("{keys}\n{removed}")).await;
+        gateway.stdout_of("routes pause archive");
+        let pusher = program.pusher(&gateway).await;
+        push_unconfirmed(&pusher, 0..BACKLOG).await;
+        wait_until_received(&gateway, "peers@plant", BACKLOG).await;
+
+        gateway.reload_with(removed, "").await;
+        push_unconfirmed(&pusher, BACKLOG..2 * BACKLOG).await;
+        if keys.is_empty() {
+            // The reader spools the backlog, so that a restart cannot leave it behind.
+            wait_until_received(&gateway, "archive", BACKLOG).await;
+        } else {
+            sleep(BEYOND_DRAIN).await;
+        }
+        let mut archive = archive(&gateway).await;
+        gateway.stdout_of("routes resume archive");
+        for number in 0..2 * BACKLOG {
+            let received = archive.acknowledge_next(TOPIC_AT_READER).await;
+            assert_eq!(received, number.to_string(), "{keys} {removed}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_of_a_site_stays_in_order_when_the_last_writer_is_removed() {
+    let keys = format!("overflow = 'block'\n{WRITER}");
+    let hub = gateway_with_short_drain(&Program::new().key, &keys).await;
+    let site = site_of(&hub).await;
+    hub.stdout_of("routes pause archive");
+    for number in 0..10 {
+        if number == 5 {
+            wait_until_received(&hub, "peers@plant", 5).await;
+            hub.reload_with(WRITER, "").await;
+        }
+        let payload = number.to_string();
+        send_from_device(&site, "plant/7", payload.as_bytes()).await;
+    }
+    sleep(BEYOND_DRAIN).await;
+    let mut archive = archive(&hub).await;
+    hub.stdout_of("routes resume archive");
+    // The site may send again what was not confirmed, but nothing passes an earlier message.
+    let mut next = 0;
+    while next < 10 {
+        let received = archive.acknowledge_next(TOPIC_AT_READER).await;
+        let number: usize = received.parse().unwrap();
+        assert!(number <= next, "{number} has passed {next}");
+        next = number + 1;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_of_a_peer_outlasts_the_ticks_at_the_path_of_a_timer() {
+    let program = Program::new();
+    let timer = "when = 'topic == \"plant.7\"'
+        [[route]]\nname = 'clock'\nfrom = { every = '1s' }\nto = { weida = '/plant' }";
+    let gateway = gateway(&program.key, timer).await;
+    let printed = gateway.stdout_of("check");
+    let line = "from peers through /plant: at-least-once\n";
+    assert!(printed.contains(line), "{printed}");
+    let pusher = program.pusher(&gateway).await;
+    let (pushed, received) = tokio::join!(push(&pusher, "1"), async {
+        wait_until_received(&gateway, "peers@plant", 1).await;
+        let ticks = gateway.get("routes/clock").await["received"].as_u64();
+        wait_until_received(&gateway, "clock", ticks.unwrap() as usize + 2).await;
+        let mut archive = archive(&gateway).await;
+        archive.acknowledge_next(TOPIC_AT_READER).await
+    });
+    pushed.unwrap();
+    assert_eq!(received, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tap_of_a_path_names_a_stopped_writer_and_ignores_past_failures() {
+    let routes = format!("{WRITER}\ntransform = 'json.temp'");
+    let gateway = gateway(&Program::new().key, &routes).await;
+    send_from_device(&gateway, "in/7", b"not JSON").await;
+    let page = "/api/v1/routes/devices";
+    gateway.wait_for_page(page, "\"failing\"", TIMEOUT).await;
+    let first_note = || {
+        let mut tap = gateway.command("tap /plant");
+        let mut tap = tap.stderr(Stdio::piped()).spawn().unwrap();
+        let mut notes = BufReader::new(tap.stderr.take().unwrap()).lines();
+        let note = notes.find(|line| line.as_ref().unwrap().contains("tapping"));
+        tap.kill().unwrap();
+        tap.wait().unwrap();
+        note.unwrap().unwrap()
+    };
+    let note = first_note();
+    assert!(note.ends_with("which is running"), "{note}");
+    gateway.stdout_of("routes pause devices");
+    let note = first_note();
+    assert!(note.contains("paused: the writer `devices`"), "{note}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -383,6 +383,9 @@ impl Grant<'_> {
 
     async fn serve(&mut self, stream: LinkStream, service: Service, share: PeerShare) {
         if let Some(route) = service.route(&self.purpose) {
+            if route.predecessor().is_some() {
+                return self.refuse(stream, codes::RESTARTING).await;
+            }
             let target = RouteTarget::new(Arc::clone(route));
             // A queue must not be kept running by a stream that only feeds its route.
             drop(service);

@@ -26,7 +26,12 @@ impl Pace<'_> {
     /// Returns whether a reader or a peer could go on while the writer waits for `feeds[index]`.
     fn holds_up_others(self, feeds: &[Feed], index: usize) -> bool {
         let mut others = feeds.iter().enumerate();
-        self.has_peers || others.any(|(other, feed)| other != index && feed.could_go_on())
+        // Peers now push into this reader, and wait until their former route is empty.
+        let is_successor =
+            self.writer.is_peer_writer() && feeds[index].reader.route.predecessor().is_some();
+        self.has_peers
+            || is_successor
+            || others.any(|(other, feed)| other != index && feed.could_go_on())
     }
 
     /// Tells each reader whether to spool.

@@ -100,6 +100,15 @@ impl PullSource {
 
     async fn read_and_report(self, stop: CancellationToken) {
         let superseded = self.puller.supersede();
+        if let Some(predecessor) = self.route.predecessor() {
+            let replaced = async {
+                stop.cancelled().await;
+                superseded.cancelled().await;
+            };
+            if predecessor.run_until_cancelled(replaced).await.is_some() {
+                return;
+            }
+        }
         let stats = Arc::clone(self.route.stats());
         let count_loss = move |loss| {
             stats.reports().count_lost(match loss {
