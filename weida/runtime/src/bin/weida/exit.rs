@@ -126,6 +126,23 @@ impl CliError {
         }
     }
 
+    /// Creates an error for a message that the receiver has refused with `code`. See
+    /// `docs/internals/wire-protocol.md#refusal-codes`.
+    pub(crate) fn refused(url: &str, code: u64) -> Self {
+        let cause = match code {
+            64 => "the payload is too large",
+            65 => "the destination cannot use its topic",
+            66 => "the headers are too large",
+            67 => "it has expired",
+            68 => "not authorized; check that the gateway's ACL lets this key publish at the path",
+            code => return Self::weida(url, &weida::codes::stop_reason(code).into()),
+        };
+        Self {
+            code: exit_code(&Error::Rejected),
+            message: format!("{}: the message was refused: {cause}", Escaped(url)),
+        }
+    }
+
     /// Creates an error for a failed weida operation.
     pub(crate) fn weida(url: &str, error: &Error) -> Self {
         Self {
@@ -202,8 +219,8 @@ impl fmt::Display for WithHint<'_> {
             ),
             Error::UnknownEndpoint => write!(
                 f,
-                "\ncheck the path in the address (a gateway also returns this error when the \
-                 route's destination has no consumer)"
+                "\ncheck the path in the address (a gateway also returns this error when its \
+                 ACL denies the path, or the route's destination has no consumer)"
             ),
             Error::InvalidEndpointPath => write!(
                 f,
@@ -216,7 +233,8 @@ impl fmt::Display for WithHint<'_> {
             ),
             Error::Unsupported => write!(
                 f,
-                "\nuse `send` for a puller, `request` for a replier and `sub` for a publisher"
+                "\nuse `send` for a puller, `request` for a replier and `sub` for a publisher \
+                 (to send where a gateway's routes publish, its ACL must name the path in `publish`)"
             ),
             _ => Ok(()),
         }

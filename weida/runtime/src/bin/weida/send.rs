@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use weida::{CursorLevel, Cursors, TransferMeta};
+use weida::{CursorLevel, Cursors, REFUSED_LEVEL, TransferMeta};
 
 use crate::args::{AckLevel, DialArgs, MessageArgs, SendArgs};
 use crate::body::PayloadSource;
@@ -19,7 +19,9 @@ pub(crate) async fn run(args: &SendArgs) -> Result<(), CliError> {
     let pusher = runtime.pusher(client::tls_config(&args.dial)?);
     client::dial(&args.dial, &args.url, pusher.connect(&args.url)).await?;
 
-    let meta = meta.with_report(args.wait.map(CursorLevel::from));
+    // A short message has its receipt before the peer can stop it, so only a report shows a refusal.
+    let levels = args.wait.map(|level| [level.into(), REFUSED_LEVEL]);
+    let meta = meta.with_report(levels.into_iter().flatten());
     let mut transfer = pusher
         .open(meta)
         .await
@@ -64,23 +66,21 @@ async fn wait_for_level(
     bytes: u64,
 ) -> Result<(), CliError> {
     let cursor_level = CursorLevel::from(level);
-    let reached = async {
+    let unconfirmed = |reason: &str| Err(CliError::unconfirmed(&args.url, level.name(), reason));
+    let reported = async {
         while let Some(cursors) = reports.changed().await {
-            if cursors
-                .offset(cursor_level)
-                .is_some_and(|offset| offset >= bytes)
-            {
-                return true;
+            if cursors.offset(cursor_level) >= Some(bytes) {
+                return Ok(());
+            }
+            if let Some(code) = cursors.offset(REFUSED_LEVEL) {
+                return Err(CliError::refused(&args.url, code));
             }
         }
-        false
+        unconfirmed("the receiver did not confirm it, or the connection was lost")
     };
-    let unconfirmed = |reason: &str| Err(CliError::unconfirmed(&args.url, level.name(), reason));
-    match tokio::time::timeout(Duration::from_secs(args.wait_timeout), reached).await {
-        Ok(true) => Ok(()),
-        Ok(false) => unconfirmed("the receiver did not confirm it, or the connection was lost"),
-        Err(_) => unconfirmed(&format!("no report within {} s", args.wait_timeout)),
-    }
+    let limit = Duration::from_secs(args.wait_timeout);
+    let result = tokio::time::timeout(limit, reported).await;
+    result.unwrap_or_else(|_| unconfirmed(&format!("no report within {} s", args.wait_timeout)))
 }
 
 /// Builds the transfer metadata from the options.

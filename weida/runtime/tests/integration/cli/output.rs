@@ -1,7 +1,7 @@
 //! Tests of the `weida` command's output: `--json`, and the exit code for a missing reply.
 
 use serde_json::{Value, json};
-use weida::{Acknowledgement, TransferMeta};
+use weida::{Acknowledgement, REFUSED_LEVEL, TransferMeta};
 use weida_testkit::wait_until;
 
 use crate::cli::process::{run, temp_file, text};
@@ -59,6 +59,31 @@ async fn send_waits_for_a_report() {
             assert!(stderr.contains("not confirmed as accepted"), "{stderr}");
         }
     }
+}
+
+#[tokio::test]
+async fn send_fails_with_the_cause_of_a_refusal_instead_of_waiting() {
+    const NOT_AUTHORIZED: u64 = 68;
+    let server = Server::start().await;
+    let puller = server.listener.puller("/jobs").unwrap();
+    let send = async |path: &str, code: i32, cause: &str| {
+        let url = server.url(path);
+        let output = run(&["send", "--wait", "accepted", "-m", "x", &url]).await;
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{stderr}");
+        assert!(stderr.contains(cause), "{stderr}");
+    };
+    send("/jbos", 4, "check the path").await;
+    let denying = async {
+        let transfer = with_timeout(puller.recv()).await.unwrap();
+        let mut reporter = transfer.reporter().unwrap();
+        transfer.collect(16).await.unwrap();
+        let refusal = reporter.report(REFUSED_LEVEL, NOT_AUTHORIZED);
+        refusal.await.unwrap();
+        // The command may already have exited.
+        drop(reporter.finish().await);
+    };
+    tokio::join!(send("/jobs", 3, "not authorized"), denying);
 }
 
 #[tokio::test]
