@@ -138,10 +138,21 @@ struct Simulation {
 }
 
 impl Simulation {
+    /// Records the messages that the route has given up, because chance made them look like poison.
+    fn record_poison(&mut self) {
+        self.rig.collect_acks();
+        for ack in &self.rig.acks {
+            if ack.outcome == Outcome::Dropped(DropCause::AttemptsExhausted) {
+                self.fates[ack.tag as usize] = Fate::Rejected;
+            }
+        }
+    }
+
     fn write(&mut self) {
         let Some(delivery) = self.rig.driver.next_unsent() else {
             return;
         };
+        self.record_poison();
         let seed = self.seed;
         let number = number_of(&delivery);
         assert!(!self.rig.engine.is_paused(), "seed {seed}: sent in a pause");
@@ -221,7 +232,7 @@ impl Simulation {
             self.answer(false);
             sleep(SECOND / 20).await;
         }
-        self.rig.collect_acks();
+        self.record_poison();
     }
 }
 
