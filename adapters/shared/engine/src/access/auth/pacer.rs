@@ -1,6 +1,7 @@
 //! Keeps the computations of many logins from delaying other tasks.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::pin;
@@ -19,24 +20,30 @@ use tokio::task::yield_now;
 pub struct Pacer {
     permits: Semaphore,
     /// The queue of each address that has work. Only its first task waits for a permit.
-    queues: Mutex<HashMap<IpAddr, Arc<Semaphore>>>,
+    queues: Mutex<HashMap<IpAddr, AddressQueue>>,
+}
+
+#[derive(Debug)]
+struct AddressQueue {
+    front: Arc<Semaphore>,
+    /// The number of [`QueueGuard`]s.
+    tasks: usize,
 }
 
 /// A guard that keeps the queue of an address in its [`Pacer`].
-struct AddressQueue<'a> {
+struct QueueGuard<'a> {
     pacer: &'a Pacer,
     address: IpAddr,
-    /// `None` only during the drop.
-    front: Option<Arc<Semaphore>>,
+    front: Arc<Semaphore>,
 }
 
-impl Drop for AddressQueue<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
-        let mut queues = self.pacer.queues.lock();
-        self.front = None;
-        let is_unused = |queue: &Arc<Semaphore>| Arc::strong_count(queue) == 1;
-        if queues.get(&self.address).is_some_and(is_unused) {
-            queues.remove(&self.address);
+        if let Entry::Occupied(mut queue) = self.pacer.queues.lock().entry(self.address) {
+            queue.get_mut().tasks -= 1;
+            if queue.get().tasks == 0 {
+                queue.remove();
+            }
         }
     }
 }
@@ -62,14 +69,22 @@ impl Pacer {
     /// # Cancel safety
     /// This method is as cancel safe as `work`.
     pub async fn run_for<T>(&self, address: IpAddr, work: impl Future<Output = T>) -> T {
-        let new = || Arc::new(Semaphore::new(1));
-        let front = Arc::clone(self.queues.lock().entry(address).or_insert_with(new));
-        let queue = AddressQueue {
+        let queue = self.join_queue(address);
+        self.run_behind(Some(&queue.front), work).await
+    }
+
+    fn join_queue(&self, address: IpAddr) -> QueueGuard<'_> {
+        let mut queues = self.queues.lock();
+        let queue = queues.entry(address).or_insert_with(|| AddressQueue {
+            front: Arc::new(Semaphore::new(1)),
+            tasks: 0,
+        });
+        queue.tasks += 1;
+        QueueGuard {
             pacer: self,
             address,
-            front: Some(front),
-        };
-        self.run_behind(queue.front.as_deref(), work).await
+            front: Arc::clone(&queue.front),
+        }
     }
 
     /// Runs `work`, and lets other tasks run before each poll of it. It takes nothing from the limit
