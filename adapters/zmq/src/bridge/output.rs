@@ -6,6 +6,7 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio_util::task::task_tracker::{TaskTracker, TaskTrackerToken};
 use weida_engine::adapter::ComponentContext;
 use weida_engine::{
     Delivery, DropCause, Envelope, Outcome, Refusal, ReservedNames, RouteTableError, SinkHandle,
@@ -23,15 +24,15 @@ use crate::zmtp::Frames;
 pub(crate) struct AddedOutputs {
     outputs: Vec<RouteOutput>,
     waker: Option<Waker>,
-    /// Each open request of the socket holds a clone.
-    open_requests: Arc<()>,
+    /// Counts the open requests of the socket.
+    open_requests: TaskTracker,
 }
 
 impl AddedOutputs {
     pub(crate) fn extend(&mut self, outputs: Vec<RouteOutput>) {
         // A socket without peers never takes these outputs, so closed ones are removed here. That
         // must wait while requests are open: dropping a handle also ends those of earlier handles.
-        if Arc::strong_count(&self.open_requests) == 1 {
+        if self.open_requests.is_empty() {
             self.outputs.retain(|output| !output.handle.is_closed());
         }
         self.outputs.extend(outputs);
@@ -39,12 +40,20 @@ impl AddedOutputs {
     }
 }
 
+/// A guard that counts an open request, so that reloads do not end it.
+#[derive(Debug)]
+pub(crate) struct RequestGuard {
+    _socket: TaskTrackerToken,
+    _route: TaskTrackerToken,
+}
+
 /// The output of one route: converts its deliveries to frames.
 #[derive(Debug)]
 pub(crate) struct RouteOutput {
-    /// Each open request holds a clone. That keeps `handle`, whose drop would end the request.
     pub(crate) config: Arc<SinkRoute>,
     pub(crate) handle: SinkHandle,
+    /// Counts the open requests of the route. They keep `handle`, whose drop would end them.
+    open_requests: TaskTracker,
     socket: Arc<str>,
     pattern: SocketPattern,
     max_message_bytes: usize,
@@ -60,6 +69,7 @@ impl RouteOutput {
     ) -> Result<Self, RouteTableError> {
         Ok(Self {
             handle: cx.sink(&config.route.id)?,
+            open_requests: TaskTracker::new(),
             socket: Arc::clone(&socket.name),
             pattern: socket.pattern,
             max_message_bytes: socket.max_message_bytes.min(config.route.max_message_bytes),
@@ -161,9 +171,12 @@ impl RouteOutputs {
         }
     }
 
-    /// Returns a value that each open request must hold, so that reloads do not end it.
-    pub(crate) fn request_guard(&self) -> Arc<()> {
-        Arc::clone(&self.added.lock().open_requests)
+    /// Returns a guard that each open request of the route with this index must hold.
+    pub(crate) fn request_guard(&self, route: usize) -> RequestGuard {
+        RequestGuard {
+            _socket: self.added.lock().open_requests.token(),
+            _route: self.routes[route].open_requests.token(),
+        }
     }
 
     /// Reports to all routes whether the socket has any subscription.
@@ -202,7 +215,7 @@ impl RouteOutputs {
             let mut has_requests = false;
             self.routes.retain(|sink| {
                 let is_closed = sink.handle.is_closed();
-                has_requests |= is_closed && Arc::strong_count(&sink.config) > 1;
+                has_requests |= is_closed && !sink.open_requests.is_empty();
                 has_requests || !is_closed
             });
         }

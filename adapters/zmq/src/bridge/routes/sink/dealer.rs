@@ -23,7 +23,7 @@ use weida_engine::{Delivery, DropCause, Outcome, Refusal, Reply};
 use crate::bridge::config::settings::SinkRoute;
 use crate::bridge::framing::cbor::MAX_FRAMES;
 use crate::bridge::framing::reply_envelope;
-use crate::bridge::output::RouteOutputs;
+use crate::bridge::output::{RequestGuard, RouteOutputs};
 use crate::bridge::socket_context::SocketContext;
 use crate::error::Error;
 use crate::message::Message;
@@ -47,7 +47,7 @@ struct Request {
     route: Arc<SinkRoute>,
     envelope: Vec<Bytes>,
     accepts_several_replies: bool,
-    _guard: Arc<()>,
+    _guard: RequestGuard,
 }
 
 impl DealerSink {
@@ -109,7 +109,7 @@ impl DealerSink {
     }
 
     fn send(&mut self, route: usize, delivery: &Delivery) {
-        let guard = self.sinks.request_guard();
+        let guard = self.sinks.request_guard(route);
         let sink = &mut self.sinks.routes[route];
         let Some(body) = sink.prepare(delivery) else {
             return;
