@@ -22,6 +22,7 @@ pub(crate) mod message;
 mod queue;
 mod queue_reservation;
 pub(crate) mod replay;
+mod revoked;
 mod shares;
 mod slots;
 mod spills;

@@ -1,23 +1,11 @@
 //! Ends sessions that keep other clients out.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::Instant;
 use weida_engine::metrics::LossCause;
 
 use super::table::SessionState;
 use super::{DisconnectRequest, LongAbsence, Session, SessionTable, TableKey};
-
-/// The least time between two searches for revoked sessions. Any refused client can cause one.
-const SEARCH_INTERVAL: Duration = Duration::from_millis(500);
-
-/// The result of the last search for the offline sessions of removed and banned logins.
-#[derive(Debug, Default)]
-pub(super) struct RevokedSessions {
-    searched_at: Option<Instant>,
-    keys: Vec<TableKey>,
-}
 
 impl SessionTable {
     /// Returns the offline sessions for which `is_revoked` is true.
@@ -40,15 +28,10 @@ impl SessionTable {
         is_revoked: impl Fn(&Session) -> bool,
     ) -> Option<Arc<Session>> {
         loop {
-            let mut revoked = self.revoked.lock();
-            let is_recent = |at: Instant| at.elapsed() < SEARCH_INTERVAL;
-            if revoked.keys.is_empty() && !revoked.searched_at.is_some_and(is_recent) {
+            let key = self.revoked.lock().pop(|| {
                 let found = self.find_offline(&is_revoked).into_iter();
-                revoked.keys = found.map(|session| session.table_key.clone()).collect();
-                revoked.searched_at = Some(Instant::now());
-            }
-            let key = revoked.keys.pop()?;
-            drop(revoked);
+                found.map(|session| session.table_key.clone()).collect()
+            })?;
             if let Some(session) = self.end_offline(&key, &is_revoked) {
                 return Some(session);
             }

@@ -21,8 +21,8 @@ use weida_engine::store::{ProvisionalTime, StoreClock};
 
 use super::absent::AbsentSessions;
 use super::deadlines::Deadlines;
-use super::eviction::RevokedSessions;
 use super::key::{BuildIdentityHasher, TableKey};
+use super::revoked::RevokedSessions;
 use super::shares::return_to_groups;
 use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
 use super::{
