@@ -21,6 +21,7 @@ mod requests;
 mod retirement;
 mod route_metrics;
 mod samples;
+mod session_pages;
 mod sessions;
 mod site_health;
 mod store_full;
@@ -69,6 +70,7 @@ pub use self::reloads::ReloadStatus;
 pub use self::requests::RequestMetrics;
 pub(crate) use self::retirement::RetirementStatus;
 pub use self::samples::{LastError, Monitor};
+pub(crate) use self::session_pages::SessionOrder;
 pub use self::sessions::SessionInfo;
 pub(crate) use self::unmatched::Unmatched;
 
@@ -113,6 +115,7 @@ pub struct GatewayState {
     events: EventLog,
     rejection_log: RejectionLog,
     refusals: refusals::Refusals,
+    pub(crate) session_pages: session_pages::SessionPages,
     is_started: AtomicBool,
     is_draining: AtomicBool,
     /// The uptime at the event loop's last tick, in milliseconds.
@@ -147,6 +150,7 @@ impl GatewayState {
             events: EventLog::default(),
             rejection_log: RejectionLog::default(),
             refusals: refusals::Refusals::default(),
+            session_pages: session_pages::SessionPages::default(),
             is_started: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             last_tick: AtomicU64::new(0),

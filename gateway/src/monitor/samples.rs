@@ -245,6 +245,7 @@ impl Monitor {
         }
         self.sample_brokers(state);
         state.sample_topics(now);
+        state.session_pages.expire(now);
         self.alarms.lock().evaluate(state, &losses, now);
     }
 

@@ -1,19 +1,19 @@
 //! Admin API handlers that list client sessions and disconnect clients.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
 
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
-use crate::monitor::{GatewayState, SessionInfo};
+use crate::monitor::{GatewayState, SessionInfo, SessionOrder};
 
 /// Session filters.
 #[derive(Debug, Default, Deserialize, utoipa::IntoParams)]
@@ -34,15 +34,30 @@ pub(crate) struct SessionQuery {
     sort: Option<SessionOrder>,
 }
 
-/// What sessions are sorted by.
-#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-enum SessionOrder {
-    Messages,
-    Bytes,
+impl SessionQuery {
+    /// Returns a function that tells whether a session passes the filters.
+    fn filter(&self) -> impl Fn(&SessionInfo) -> bool {
+        let search = self.search.as_deref().map(str::to_lowercase);
+        let matches = |filter: &Option<String>, value: Option<&String>| {
+            filter.is_none() || filter.as_ref() == value
+        };
+        move |session| {
+            let fields = [&session.unproved_id, &session.principal].into_iter();
+            let mut fields = fields
+                .chain(&session.site)
+                .chain(&session.listener)
+                .chain(&session.address);
+            let is_found = |text: &String| fields.any(|field| field.to_lowercase().contains(text));
+            matches(&self.principal, Some(&session.principal))
+                && matches(&self.unproved_id, Some(&session.unproved_id))
+                && matches(&self.listener, session.listener.as_ref())
+                && search.as_ref().is_none_or(is_found)
+        }
+    }
 }
 
-/// Lists client sessions, including those of disconnected clients.
+/// Lists client sessions, including those of disconnected clients. The pages after the first can be
+/// up to five seconds old.
 #[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", operation_id = "list_sessions",
     params(Paging, SessionQuery), responses((status = 200, body = Page<SessionInfo>)))]
 pub(in crate::admin) async fn list(
@@ -50,32 +65,21 @@ pub(in crate::admin) async fn list(
     ApiQuery(paging): ApiQuery<Paging>,
     ApiQuery(query): ApiQuery<SessionQuery>,
 ) -> Json<Page<SessionInfo>> {
-    let mut sessions = state.sessions();
-    let matches = |filter: &Option<String>, value: Option<&String>| {
-        filter.is_none() || filter.as_ref() == value
+    let cursor = paging.cursor();
+    let list = || state.sessions();
+    let snapshot = state
+        .session_pages
+        .snapshot(cursor.is_none(), Instant::now(), list);
+    let is_wanted = query.filter();
+    let sessions = snapshot.after(query.sort, cursor);
+    let mut sessions = sessions.filter(|(_, session)| is_wanted(session));
+    let page = Vec::from_iter(sessions.by_ref().take(paging.limit()));
+    let cursor = match (page.last(), sessions.next()) {
+        (Some((last, _)), Some(_)) => Some(last.to_string()),
+        _ => None,
     };
-    sessions.retain(|session| {
-        matches(&query.principal, Some(&session.principal))
-            && matches(&query.unproved_id, Some(&session.unproved_id))
-            && matches(&query.listener, session.listener.as_ref())
-    });
-    if let Some(text) = query.search.as_deref().map(str::to_lowercase) {
-        sessions.retain(|session| {
-            let fields = [&session.unproved_id, &session.principal].into_iter();
-            let mut fields = fields
-                .chain(&session.site)
-                .chain(&session.listener)
-                .chain(&session.address);
-            fields.any(|field| field.to_lowercase().contains(&text))
-        });
-    }
-    if let Some(order) = query.sort {
-        sessions.sort_by_key(|session| match order {
-            SessionOrder::Messages => Reverse(session.sent_messages),
-            SessionOrder::Bytes => Reverse(session.sent_bytes),
-        });
-    }
-    Json(paging.page(sessions, |session| session.number))
+    let items = page.iter().map(|(_, session)| (*session).clone()).collect();
+    Json(Page { items, cursor })
 }
 
 /// Returns a session.
