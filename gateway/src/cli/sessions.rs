@@ -37,6 +37,22 @@ struct ListArgs {
     json: bool,
 }
 
+impl ListArgs {
+    /// Adds the flags that stand before the word `list`.
+    fn or(&self, earlier: &Self) -> Self {
+        Self {
+            listener: self.listener.clone().or_else(|| earlier.listener.clone()),
+            sort: self.sort.or(earlier.sort),
+            format: self.format,
+            json: self.json || earlier.is_json(),
+        }
+    }
+
+    fn is_json(&self) -> bool {
+        self.json || self.format == Format::Json
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
     Text,
@@ -78,7 +94,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     let client = AdminClient::new(global, &arguments.admin)?;
     match arguments.command {
         None => list(&client, &arguments.list),
-        Some(Command::List(ref options)) => list(&client, options),
+        Some(Command::List(ref options)) => list(&client, &options.or(&arguments.list)),
         Some(Command::End { number, purge }) => end(&client, number, purge),
         Some(Command::Purge { ref principal }) => {
             let path = format!(
@@ -113,7 +129,7 @@ fn list(client: &AdminClient, arguments: &ListArgs) -> Result<Exit, Exit> {
         };
         sessions.sort_by_cached_key(|session| Reverse(session[field].as_u64()));
     }
-    Ok(if arguments.json || arguments.format == Format::Json {
+    Ok(if arguments.is_json() {
         terminal::out(json!({ "schema": 1, "sessions": sessions }))
     } else {
         terminal::list("sessions", HEADER, sessions.iter().map(row))

@@ -409,9 +409,19 @@ async fn sessions_are_sorted_by_what_their_clients_have_sent() {
         ("bytes", "mqtt", "sent_bytes", 5000),
     ] {
         let page = gateway.get(&format!("sessions?sort={order}&limit=1")).await;
-        let printed = gateway.stdout_of(&format!("sessions --sort {order} --json"));
-        let printed: Value = serde_json::from_str(&printed).unwrap();
-        for first in [&page["items"][0], &printed["sessions"][0]] {
+        let mut firsts = vec![page["items"][0].clone()];
+        let flags = format!("--sort {order} --json");
+        for arguments in [format!("{flags} list"), format!("list {flags}"), flags] {
+            let printed = gateway.stdout_of(&format!("sessions {arguments}"));
+            let printed: Value = serde_json::from_str(&printed).unwrap();
+            firsts.push(printed["sessions"][0].clone());
+        }
+        let cursor = page["cursor"].as_str().unwrap();
+        let path = format!("sessions?sort={order}&cursor={cursor}");
+        let rest = gateway.get(&path).await;
+        assert_ne!(rest["items"][0]["protocol"], protocol);
+        assert!(rest["items"][1].is_null() && rest["cursor"].is_null());
+        for first in firsts {
             assert_eq!(first["protocol"], protocol);
             assert_eq!(first[field], value);
         }
