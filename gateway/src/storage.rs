@@ -10,6 +10,7 @@ mod load;
 pub mod log;
 mod moves;
 mod queue;
+mod renumber;
 mod route_storage;
 mod route_store;
 mod row;

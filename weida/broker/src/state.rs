@@ -20,6 +20,7 @@ mod stuck;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
+mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::backoff::MAX_BACKOFF;
 use self::dispatch::ConsumerState;
-pub(crate) use self::dispatch::{Attachment, ConsumerKey, Notice, Takeover, Verdict, Work};
+pub(crate) use self::dispatch::{Attachment, Notice, Takeover, Work};
 use self::group::Group;
 use self::log::Log;
 pub(crate) use self::overflow::Overflow;
@@ -39,9 +40,12 @@ use self::producers::ProducerTable;
 pub use self::stuck::StuckConsumer;
 pub use self::subscriptions::SubscriptionInfo;
 pub(crate) use self::subscriptions::{Changes, RegisterError, subscription_path};
+pub(crate) use self::verdict::Verdict;
 use crate::codec::Codec;
 use crate::store::{IndexEntry, ProducerRecord};
 
+/// Identifies a consumer within its queue.
+pub(crate) type ConsumerKey = u64;
 /// Identifies a group within its queue.
 pub(crate) type GroupId = u64;
 /// The only group of a plain queue.

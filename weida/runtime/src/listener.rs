@@ -20,6 +20,7 @@ use crate::tls::{ClientTls, ServerTls};
 mod accept;
 mod accept_backoff;
 mod binding;
+mod binding_inner;
 mod flow_control;
 mod hand_over;
 mod limiter;

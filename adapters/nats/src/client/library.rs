@@ -19,6 +19,7 @@
 
 mod handle;
 mod keepalive;
+mod message;
 mod reader;
 
 use std::future::ready;
@@ -38,7 +39,8 @@ use weida_net::tls::broker_config;
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, WebSocketTarget};
 
 pub(crate) use self::handle::{ClientHandle, OutgoingMessage, Received, RequestError};
-pub(crate) use self::reader::{IncomingMessage, SubscriptionReader};
+pub(crate) use self::message::IncomingMessage;
+pub(crate) use self::reader::SubscriptionReader;
 
 use self::keepalive::Keepalive;
 use super::Broker;

@@ -3,7 +3,6 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -11,7 +10,7 @@ use weida_core::Fingerprint;
 
 use super::evidence::Probing;
 use super::stuck::Progress;
-use super::{GroupId, QueueState};
+use super::{ConsumerKey, GroupId, QueueState, Verdict};
 use crate::codec::Codec;
 
 /// Maximum number of unsettled messages of one consumer, and of all consumers on one connection.
@@ -21,9 +20,6 @@ pub(super) const MAX_UNSETTLED_PER_CONNECTION: usize = 2048;
 const SUSPECT_AFTER: u32 = 2;
 /// Maximum number of messages that a consumer's task loads at once.
 const BATCH_MESSAGES: usize = 128;
-
-/// Identifies a consumer within its queue.
-pub(crate) type ConsumerKey = u64;
 
 /// The description of a new consumer.
 pub(crate) struct Attachment {
@@ -85,31 +81,6 @@ pub(crate) struct Notice {
 pub(crate) enum Takeover {
     Replaced,
     Standby,
-}
-
-/// The result of a delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// The consumer has processed the message.
-    Done,
-    /// The consumer has rejected the message, and it was dead-lettered or discarded.
-    Rejected,
-    /// The message has expired or was dead-lettered, and the consumer may not have seen it.
-    Skipped,
-    /// The message cannot be read from the store.
-    Damaged,
-    /// The message was returned without an attempt to process it.
-    Released,
-    /// The connection ended with the message in flight, but not because of it.
-    Interrupted,
-    /// The consumer failed to process the message.
-    Requeued,
-    /// The same, and the consumer has chosen the backoff.
-    RequeuedAfter(Duration),
-    /// The message's header exceeds the consumer's limit.
-    Misfit,
-    /// The connection ended with the message in flight.
-    Lost,
 }
 
 impl<C: Codec> QueueState<C> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quinn::{Connecting, ConnectionError, Incoming};
 use weida_core::{PeerIdentity, codes};
 
-use super::binding::BindingInner;
+use super::binding_inner::BindingInner;
 use super::flow_control;
 use super::limiter::{ConnectionPermit, HandshakePermit, Source};
 use crate::access::{AcceptedConnection, LISTENER_FULL};

@@ -1,13 +1,11 @@
 //! The QUIC binding of a listener: its socket and its open connections.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quinn::Endpoint;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -16,17 +14,14 @@ use weida_core::{Error, Fingerprint, PeerIdentity, Result, codes};
 
 use super::Listener;
 use super::accept::accept;
-use super::limiter::ConnectionLimiter;
+use super::binding_inner::BindingInner;
 use crate::access::BindingAccess;
-use crate::connection::{Connection, ConnectionId, WeakConnection};
-use crate::dispatch::{ConnectionRegistry, EndpointTable};
 use crate::drain::HANDSHAKE_GRACE;
 use crate::guard::RuntimeGuard;
-use crate::link::varint;
 use crate::network::NetworkSocket;
 use crate::quic_config;
 use crate::shared::{BindingControl, RuntimeShared};
-use crate::tls::{self, ClientVerifier, ServerTls};
+use crate::tls::{self, ServerTls};
 use crate::totals::BindingStats;
 
 /// A QUIC socket on which a [`Listener`](crate::Listener) accepts connections.
@@ -250,73 +245,3 @@ const MAX_ATTEMPTS: usize = 2048;
 /// Maximum size of the packets that quinn buffers for one such attempt, and for all of them.
 const ATTEMPT_BUFFER_BYTES: u64 = 32 << 10;
 const ATTEMPT_BUFFER_BYTES_TOTAL: u64 = 4 << 20;
-
-pub(crate) struct BindingInner {
-    pub(super) endpoint: Endpoint,
-    socket: NetworkSocket,
-    pub(super) local_addr: SocketAddr,
-    /// Cancelled when the predecessor's close packets have been sent.
-    taken_over: CancellationToken,
-    pub(super) stop: CancellationToken,
-    pub(super) limiter: Arc<ConnectionLimiter>,
-    /// Set if clients are asked for a certificate.
-    pub(super) client_verifier: Option<Arc<ClientVerifier>>,
-    /// Set if the listener has an access policy.
-    pub(super) access: Option<Arc<BindingAccess>>,
-    pub(super) stats: Mutex<BindingStats>,
-    pub(super) shared: Arc<RuntimeShared>,
-    pub(super) connections: Arc<ConnectionRegistry>,
-    pub(super) table: Arc<EndpointTable>,
-    /// Open connections, bounded by `max_connections`.
-    pub(super) live: Mutex<HashMap<ConnectionId, WeakConnection>>,
-}
-
-impl BindingInner {
-    pub(super) fn connections(&self) -> Vec<Connection> {
-        self.live
-            .lock()
-            .values()
-            .filter_map(WeakConnection::upgrade)
-            .collect()
-    }
-
-    pub(super) fn socket(&self) -> &NetworkSocket {
-        &self.socket
-    }
-
-    /// Stops accepting new connections. Existing ones stay open.
-    pub(super) fn stop_accepting(&self) {
-        self.stop.cancel();
-    }
-
-    /// Closes all connections, including those still in the handshake.
-    pub(super) fn close_with(&self, code: quinn::VarInt, reason: &[u8]) {
-        self.endpoint.close(code, reason);
-    }
-
-    /// Records that the predecessor's close packets were sent, so that stateless resets resume
-    /// shortly.
-    pub(super) fn mark_taken_over(&self) {
-        self.taken_over.cancel();
-    }
-}
-
-impl BindingControl for BindingInner {
-    fn close_now(&self) {
-        self.stop.cancel();
-        self.endpoint
-            .close(varint(codes::SHUTDOWN), b"binding closed");
-    }
-
-    fn handshakes_done(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.limiter.handshakes_done())
-    }
-
-    fn wait_idle(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.endpoint.wait_idle())
-    }
-
-    fn release_address(&self) {
-        self.socket.close();
-    }
-}

@@ -42,7 +42,7 @@ impl Binding {
     pub async fn hand_over(self) -> Handoff {
         let binding = self.inner();
         let socket = binding
-            .socket()
+            .socket
             .os()
             .expect("a simulated network has no socket to hand over");
         let shared = self.shared();
@@ -88,7 +88,7 @@ impl Binding {
     ///
     /// Dropping the future leaves the remaining packets unsent.
     pub async fn take_over(&self, held: &[u8]) -> Result<usize> {
-        let Some(socket) = self.inner().socket().os() else {
+        let Some(socket) = self.inner().socket.os() else {
             let message = "a simulated network does not support handoff";
             return Err(Error::Io(io::Error::new(
                 io::ErrorKind::InvalidInput,

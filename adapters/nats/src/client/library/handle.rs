@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 use tracing::debug;
 use weida_net::Progress;
 
-use super::reader::IncomingMessage;
+use super::message::IncomingMessage;
 use crate::client::Broker;
 use crate::codec::Subject;
 
