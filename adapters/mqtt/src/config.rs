@@ -23,7 +23,6 @@ use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
 use weida_engine::config::ListenerConfig;
 pub use weida_engine::config::{AuthMethod, Bind, Limits};
 
-pub(crate) use self::acl::intersects;
 pub use self::acl::{AclFilter, ClientIdGlob, ParsedAclRule};
 pub use self::broker::*;
 pub use self::listener::*;

@@ -1,13 +1,13 @@
 //! Topic filters: literal segments, `*` for one segment, and a final `#` for all remaining ones.
 //!
-//! Matching splits the filter and the topic on `.` and makes a single pass without backtracking or
-//! allocation, so an untrusted filter cannot make it expensive.
+//! Matching makes a single pass without backtracking or allocation, so an untrusted filter cannot
+//! make it expensive.
 
 // See `docs/internals/wire-protocol.md#topics-and-filters`.
 
 use std::{fmt, ops::Deref};
 
-use crate::{error::Error, text::Text};
+use crate::{error::Error, text::Text, wildcards::Wildcards};
 
 /// Maximum length of a filter, in bytes.
 pub const MAX_FILTER_BYTES: usize = 256;
@@ -17,6 +17,15 @@ pub const ONE_SEGMENT: &str = "*";
 pub const REST: &str = "#";
 /// Segment separator.
 pub const SEPARATOR: char = '.';
+/// The wildcard rules of filters. They leave out that the empty filter matches every topic.
+#[doc(hidden)]
+pub const WILDCARDS: Wildcards = Wildcards {
+    separator: SEPARATOR as u8,
+    single_level: Some(ONE_SEGMENT),
+    multi_level: Some(REST),
+    multi_level_matches_parent: true,
+    skips_dollar: false,
+};
 
 /// A validated topic filter. Cheap to clone.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -153,37 +162,7 @@ pub fn validate(filter: &str) -> Result<(), FilterError> {
 /// The filter is not validated. For an invalid filter the result is unspecified, but the function
 /// does not panic.
 pub fn matches(topic: &str, filter: &str) -> bool {
-    if filter.is_empty() {
-        return true;
-    }
-    let mut topic = Some(topic);
-    let mut filter = Some(filter);
-    loop {
-        let Some(rest_of_filter) = filter else {
-            return topic.is_none();
-        };
-        let (pattern, next_filter) = split_first_segment(rest_of_filter);
-        if pattern == REST {
-            return true;
-        }
-        let Some(rest_of_topic) = topic else {
-            return false;
-        };
-        let (segment, next_topic) = split_first_segment(rest_of_topic);
-        if pattern != ONE_SEGMENT && pattern != segment {
-            return false;
-        }
-        topic = next_topic;
-        filter = next_filter;
-    }
-}
-
-/// Returns the first segment and, if there is a separator, the text after it.
-fn split_first_segment(text: &str) -> (&str, Option<&str>) {
-    match text.split_once(SEPARATOR) {
-        Some((segment, rest)) => (segment, Some(rest)),
-        None => (text, None),
-    }
+    filter.is_empty() || WILDCARDS.matches(filter, topic)
 }
 
 #[cfg(test)]

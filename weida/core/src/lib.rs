@@ -28,6 +28,7 @@ pub mod text;
 pub mod text_file;
 pub mod topic;
 pub mod trace;
+pub mod wildcards;
 
 pub use addr::{
     Address, DEFAULT_PORT, EndpointAddr, InprocAddr, MAX_BUS_BYTES, MAX_PATH_BYTES,

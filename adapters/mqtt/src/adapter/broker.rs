@@ -19,7 +19,7 @@ use weida_net::{BrokerUrl, check};
 
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
 use crate::codec::{ClientId, TopicFilter, TopicName, UserName};
-use crate::config::{BrokerOptions, BrokerSourceConfig, QosCap, SinkConfig, filter, intersects};
+use crate::config::{BrokerOptions, BrokerSourceConfig, QosCap, SinkConfig, filter};
 use crate::routes::client::negotiate;
 
 const NOT_CONNECTED: &str = "the broker was not reached yet";
@@ -313,7 +313,7 @@ fn check_shared(group: &str, filters: &[String], section: &Section, out: &mut Di
     // deliver one message to two members, and neither can detect the duplicate.
     for (index, later) in filters.iter().enumerate() {
         let mut earlier = filters[..index].iter();
-        if let Some(first) = earlier.find(|first| intersects(first.as_bytes(), later.as_bytes())) {
+        if let Some(first) = earlier.find(|first| crate::MQTT.rules().overlap(first, later)) {
             report!(out, error "E035" at section.item("topic", index),
                 "{first:?} and {later:?} overlap, so the shared subscription would deliver some \
                  messages twice";

@@ -25,8 +25,8 @@ use weida_engine::{GatewayId, OverlapIndex, RouteId};
 
 use crate::broker::store::StoredSession;
 use crate::codec::{ClientId, TopicFilter};
+use crate::config::VersionChoice;
 use crate::config::client::{Broker, BrokerSink, BrokerSource, ClientConfig};
-use crate::config::{VersionChoice, intersects};
 use crate::routes::REPLY_PREFIX;
 use crate::routes::client::{OtherSource, RouteAssignment};
 use crate::routes::topic::index_levels;
@@ -116,7 +116,7 @@ impl<'a> SubscribedFilters<'a> {
         let mut found = BTreeSet::new();
         for position in self.index.find(&index_levels(filter)) {
             let (other, sessions) = &self.entries[position];
-            if counts(other) && intersects(filter.pattern(), other.pattern()) {
+            if counts(other) && filter.overlaps(other) {
                 found.extend(sessions);
             }
         }

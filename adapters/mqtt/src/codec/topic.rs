@@ -6,11 +6,15 @@ use std::borrow::Borrow;
 use std::fmt;
 
 use bytes::Bytes;
+use weida_core::wildcards::Wildcards;
+use weida_engine::message::names::syntax::MQTT;
 
 use super::{TextError, Utf8Bytes};
 
 /// Maximum number of levels in a topic or filter.
 pub const MAX_LEVELS: usize = 128;
+
+const WILDCARDS: Wildcards = MQTT.rules();
 
 /// A Topic Name, which contains no wildcards.
 ///
@@ -189,13 +193,21 @@ impl TopicFilter {
     /// Returns whether the filter matches `topic`. [MQTT5 4.7.1] [MQTT5 4.7.2]
     #[must_use]
     pub fn matches(&self, topic: &TopicName) -> bool {
-        matches(self.pattern(), topic.as_bytes())
+        WILDCARDS.matches(self.pattern(), topic.as_bytes())
     }
 
     /// Returns whether this filter matches every topic that `other` matches. Ignores share names.
     #[must_use]
     pub fn contains(&self, other: &Self) -> bool {
-        contains(self.pattern(), other.pattern())
+        // Every topic has a first level, so `+/#` is as wide as `#`.
+        (self.pattern() == b"+/#" && other.pattern() == b"#")
+            || WILDCARDS.contains(self.pattern(), other.pattern())
+    }
+
+    /// Returns whether some topic matches both filters. Ignores share names.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        WILDCARDS.overlap(self.pattern(), other.pattern())
     }
 
     /// Returns a copy that does not keep the read buffer alive.
@@ -273,54 +285,6 @@ fn count_levels(text: &[u8]) -> usize {
         .filter(|&&b| b == b'/')
         .count()
         .saturating_add(1)
-}
-
-fn starts_with_wildcard(pattern: &[u8]) -> bool {
-    matches!(pattern.first(), Some(b'+' | b'#'))
-}
-
-/// Compares byte by byte, which is twice as fast as by level. In a valid filter, a wildcard is a
-/// whole level.
-fn matches(mut pattern: &[u8], mut topic: &[u8]) -> bool {
-    if topic.first() == Some(&b'$') && starts_with_wildcard(pattern) {
-        return false;
-    }
-    loop {
-        (pattern, topic) = match (pattern, topic) {
-            // `#` matches even if no level is left: `sport/#` matches `sport`.
-            (b"#", _) | (b"/#" | b"", b"") => return true,
-            ([b'+', rest @ ..], _) => {
-                let end = topic.iter().position(|byte| *byte == b'/');
-                (
-                    rest,
-                    end.and_then(|end| topic.get(end..)).unwrap_or_default(),
-                )
-            }
-            ([a, pattern @ ..], [b, topic @ ..]) if a == b => (pattern, topic),
-            _ => return false,
-        };
-    }
-}
-
-fn contains(outer: &[u8], inner: &[u8]) -> bool {
-    if inner.first() == Some(&b'$') && starts_with_wildcard(outer) {
-        return false;
-    }
-    if inner == b"#" {
-        // Every topic has a first level, so `+/#` is as wide as `#`.
-        return outer == b"#" || outer == b"+/#";
-    }
-    let mut levels = split(inner);
-    for filter_level in split(outer) {
-        if filter_level == b"#" {
-            return true;
-        }
-        match levels.next() {
-            Some(level) if level != b"#" && (filter_level == b"+" || filter_level == level) => {}
-            Some(_) | None => return false,
-        }
-    }
-    levels.next().is_none()
 }
 
 /// An invalid Topic Name.

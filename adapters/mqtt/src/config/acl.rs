@@ -45,7 +45,7 @@ impl Pattern for TopicFilter {
     fn covers(&self, filter: &Self) -> Coverage {
         if self.contains(filter) {
             Coverage::All
-        } else if intersects(self.pattern(), filter.pattern()) {
+        } else if self.overlaps(filter) {
             Coverage::Some
         } else {
             Coverage::None
@@ -61,35 +61,22 @@ impl Pattern for TopicFilter {
     }
 }
 
-/// Returns whether any topic matches both patterns.
-pub(crate) fn intersects(a: &[u8], b: &[u8]) -> bool {
-    let dollar = |pattern: &[u8]| pattern.first() == Some(&b'$');
-    let wild = |pattern: &[u8]| matches!(pattern.first(), Some(b'+' | b'#'));
-    if (dollar(a) && wild(b)) || (dollar(b) && wild(a)) {
-        return false;
-    }
-    let mut left = a.split(|byte| *byte == b'/');
-    let mut right = b.split(|byte| *byte == b'/');
-    loop {
-        match (left.next(), right.next()) {
-            (Some(b"#"), _) | (_, Some(b"#")) => return true,
-            (Some(b"+"), Some(_)) | (Some(_), Some(b"+")) => {}
-            (Some(x), Some(y)) if x == y => {}
-            (None, None) => return true,
-            _ => return false,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn intersects_detects_overlapping_filters() {
-        assert!(intersects(b"a/#", b"a/b"));
-        assert!(intersects(b"a/+/c", b"a/b/#"));
-        assert!(!intersects(b"a/b", b"a/c"));
-        assert!(!intersects(b"#", b"$SYS/x"));
+    fn pattern_covers_all_some_or_none_of_a_subscription() {
+        for (pattern, subscription, expected) in [
+            ("a/#", "a/b", Coverage::All),
+            ("+/#", "#", Coverage::All),
+            ("a/+/c", "a/b/#", Coverage::Some),
+            ("a/b", "a/c", Coverage::None),
+            ("#", "$SYS/x", Coverage::None),
+        ] {
+            let filter = |text| TopicFilter::parse(text).unwrap();
+            let coverage = filter(pattern).covers(&filter(subscription));
+            assert_eq!(coverage, expected, "{pattern} {subscription}");
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! Subject wildcards: `*` matches one token, and a final `>` matches one or more.
 
+use weida_engine::message::names::syntax::NATS;
+
 /// Returns whether `subject` can be published to: it has no empty token and no wildcard.
 ///
 /// ```
@@ -37,43 +39,19 @@ pub fn is_filter(subject: &str) -> bool {
 /// ```
 #[must_use]
 pub fn matches(filter: &str, subject: &str) -> bool {
-    let mut filter = filter.split('.');
-    let mut subject = subject.split('.');
-    loop {
-        match (filter.next(), subject.next()) {
-            (Some(">"), Some(_)) | (None, None) => return true,
-            (Some(pattern), Some(token)) if pattern == "*" || pattern == token => {}
-            _ => return false,
-        }
-    }
+    const { NATS.rules() }.matches(filter, subject)
 }
 
 /// Returns whether `outer` matches every subject that `inner` matches.
 #[must_use]
 pub fn covers(outer: &str, inner: &str) -> bool {
-    let mut outer = outer.split('.');
-    let mut inner = inner.split('.');
-    loop {
-        match (outer.next(), inner.next()) {
-            (Some(">"), Some(_)) | (None, None) => return true,
-            (Some(wide), Some(narrow)) if wide == narrow || (wide == "*" && narrow != ">") => {}
-            _ => return false,
-        }
-    }
+    NATS.rules().contains(outer, inner)
 }
 
 /// Returns whether some subject matches both filters.
 #[must_use]
 pub fn overlap(one: &str, other: &str) -> bool {
-    let mut one = one.split('.');
-    let mut other = other.split('.');
-    loop {
-        match (one.next(), other.next()) {
-            (Some(">"), Some(_)) | (Some(_), Some(">")) | (None, None) => return true,
-            (Some(a), Some(b)) if a == b || a == "*" || b == "*" => {}
-            _ => return false,
-        }
-    }
+    NATS.rules().overlap(one, other)
 }
 
 #[cfg(test)]

@@ -418,26 +418,13 @@ impl Topology {
     }
 }
 
-/// Matches the key of a topic binding. A `#` that is not the last word matches nothing here.
+/// Matches the key of a topic binding. A `#` that is not the last word is literal text here.
 fn matches_topic(pattern: &str, routing_key: &str) -> bool {
     if routing_key.is_empty() {
-        // An empty key has no words, but `split` would yield one.
+        // An empty key has no words, but a topic has at least one.
         return pattern == "#";
     }
-    let mut words = routing_key.split('.');
-    let mut patterns = pattern.split('.').peekable();
-    while let Some(pattern) = patterns.next() {
-        if pattern == "#" {
-            return patterns.peek().is_none();
-        }
-        if words
-            .next()
-            .is_none_or(|word| pattern != "*" && pattern != word)
-        {
-            return false;
-        }
-    }
-    words.next().is_none()
+    crate::topic::AMQP.matches(pattern, routing_key)
 }
 
 async fn with_response_timeout<T>(

@@ -17,6 +17,8 @@
 
 use std::fmt;
 
+use weida_core::wildcards::Wildcards;
+
 use crate::message::outcome::DropCause;
 
 mod cover;
@@ -144,11 +146,7 @@ impl TopicSyntax {
     /// Returns whether a subscriber to `filter` receives `name`.
     #[must_use]
     pub fn subscription_matches(&self, filter: &str, name: &str) -> bool {
-        let first = filter.split(self.separator()).next();
-        let is_hidden = self.wildcards_skip_dollar
-            && name.starts_with('$')
-            && self.wildcards().contains(&first);
-        !is_hidden && self.matches(filter, name)
+        filter.is_empty() && self.empty_filter_is_all || self.rules().matches(filter, name)
     }
 
     /// Makes the multi-level wildcard require at least one segment.
@@ -371,23 +369,23 @@ impl TopicSyntax {
     /// A multi-level wildcard that is not the last segment is treated as literal text.
     #[must_use]
     pub fn matches(&self, filter: &str, name: &str) -> bool {
-        if filter.is_empty() && self.empty_filter_is_all {
-            return true;
+        let rules = Wildcards {
+            skips_dollar: false,
+            ..self.rules()
+        };
+        filter.is_empty() && self.empty_filter_is_all || rules.matches(filter, name)
+    }
+
+    /// Returns the rules by which subscriptions match names and each other.
+    #[must_use]
+    pub const fn rules(&self) -> Wildcards {
+        Wildcards {
+            separator: self.separator,
+            single_level: self.single_level,
+            multi_level: self.multi_level,
+            multi_level_matches_parent: self.multi_level_matches_parent,
+            skips_dollar: self.wildcards_skip_dollar,
         }
-        let mut filters = self.split(filter).peekable();
-        let mut segments = self.split(name);
-        while let Some(pattern) = filters.next() {
-            if filters.peek().is_none() && self.multi_level == Some(pattern) {
-                return self.multi_level_matches_parent || segments.next().is_some();
-            }
-            let Some(segment) = segments.next() else {
-                return false;
-            };
-            if self.single_level != Some(pattern) && pattern != segment {
-                return false;
-            }
-        }
-        segments.next().is_none()
     }
 
     /// Splits a name or filter into segments. The empty name has one empty segment.

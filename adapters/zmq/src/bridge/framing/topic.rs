@@ -132,48 +132,15 @@ pub(crate) fn cover_prefix(
     let Ok(cover) = syntax.prefix_cover(&WEIDA, prefix) else {
         return PrefixCoverage::Filter(route_filter.clone());
     };
-    if is_subset(&cover.filter, route_filter) {
+    if WEIDA.rules().contains(route_filter.as_str(), &cover.filter) {
         return PrefixCoverage::Filter(
             Filter::new(cover.filter).unwrap_or_else(|_| route_filter.clone()),
         );
     }
-    if overlaps(&cover.filter, route_filter) {
+    if WEIDA.rules().overlap(route_filter.as_str(), &cover.filter) {
         PrefixCoverage::Filter(route_filter.clone())
     } else {
         PrefixCoverage::NoMatch
-    }
-}
-
-/// Returns whether `other` matches every topic that `one` matches.
-fn is_subset(one: &str, other: &str) -> bool {
-    let mut one = one.split('.');
-    let mut other = other.split('.');
-    loop {
-        match (one.next(), other.next()) {
-            (_, Some("#")) | (None, None) => return true,
-            (Some("#") | None, _) | (_, None) => return false,
-            (Some("*"), Some(other_segment)) if other_segment != "*" => return false,
-            (Some(segment), Some(other_segment))
-                if other_segment != "*" && segment != other_segment =>
-            {
-                return false;
-            }
-            _ => {}
-        }
-    }
-}
-
-/// Returns whether some topic matches both filters.
-fn overlaps(one: &str, other: &str) -> bool {
-    let mut one = one.split('.');
-    let mut other = other.split('.');
-    loop {
-        match (one.next(), other.next()) {
-            (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
-            (None, _) | (_, None) => return false,
-            (Some(a), Some(b)) if a != "*" && b != "*" && a != b => return false,
-            _ => {}
-        }
     }
 }
 
