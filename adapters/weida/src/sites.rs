@@ -25,7 +25,7 @@ use weida_engine::adapter::{DeniedPeer, Incident, IncidentKind, SiteHealth, Site
 use weida_engine::config::{LinkSettings, NamedPeer};
 use weida_engine::message::reserved::PEER_NAME_HEADER;
 use weida_engine::metrics::{MetricsScope, RefusedOp};
-use weida_engine::store::{Batch, Table, record};
+use weida_engine::store::{RowEncoding, SingleRow, Table};
 use weida_engine::{Envelope, Store};
 
 use self::metrics::SiteMetrics;
@@ -48,7 +48,7 @@ const MAX_DENIALS: usize = 16;
 const DENIAL_LIFETIME: Duration = Duration::from_mins(2);
 
 const KEY: Bytes = Table::Gateway.fixed(b"!sites");
-const VERSION: u8 = 3;
+const ENCODING: RowEncoding = RowEncoding::Record(3);
 
 /// The least time between two writes to the store, and the most while a site is online.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -449,22 +449,16 @@ impl Sites {
 
     /// Reads when the sites were last seen, and then keeps that up to date. Never returns.
     pub(crate) async fn keep_in(&self, store: &dyn Store) {
+        let row = SingleRow::new("sites", KEY, ENCODING);
         // A row that cannot be read is ignored, because the sites connect again.
-        let row = store.get(KEY).await.ok().flatten();
-        let mut saved: BTreeMap<String, SavedSite> = row
-            .and_then(|row| store.decode("sites", &KEY, VERSION, &row).ok())
-            .unwrap_or_default();
+        let mut saved = row.load_or_default(store).await.unwrap_or_default();
         self.restore(&saved);
         self.changed.send_replace(());
         let mut changes = self.changes();
         loop {
             let current = self.to_saved();
-            if current != saved && store.check_replaceable(&KEY).is_ok() {
-                let batch = Batch::new()
-                    .put(KEY, record::encode(&KEY, VERSION, &current))
-                    .with_reserve()
-                    .with_deferred_sync();
-                match async { store.batch(batch).await?.await }.await {
+            if current != saved {
+                match row.save(store, || &current).await {
                     Ok(()) => saved = current,
                     Err(_) => changes.mark_changed(),
                 }

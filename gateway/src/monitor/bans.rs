@@ -11,12 +11,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
 use utoipa::ToSchema;
 use weida_engine::access::auth::{Ban, ClientSelector, Security};
-use weida_engine::store::{Batch, Table};
+use weida_engine::store::{Batch, RowEncoding, SingleRow, Table};
 use weida_engine::{Store, StoreError};
 
 /// The most bans. Each login is compared with all of them.
@@ -124,7 +125,7 @@ pub enum BanError {
 }
 
 /// The bans of a gateway.
-#[derive(Debug, Default)]
+#[derive(Debug, SmartDefault)]
 pub struct BanList {
     security: Arc<Security>,
     /// One record for each set of clients, with the newest first.
@@ -133,8 +134,14 @@ pub struct BanList {
     pub(crate) shared: watch::Sender<Option<u64>>,
     /// The store in which the records are saved. A standby has none.
     store: Mutex<Option<Arc<dyn Store>>>,
-    /// Keeps an older row from being written after a newer one.
-    saving: tokio::sync::Mutex<()>,
+    #[default(bans_row())]
+    row: SingleRow,
+}
+
+fn bans_row() -> SingleRow {
+    // An operator must be able to ban the client that has filled the store.
+    let batch = Batch::new().with_reserve();
+    SingleRow::new("bans", BANS_KEY, RowEncoding::Json).with_batch(batch)
 }
 
 impl BanList {
@@ -149,15 +156,13 @@ impl BanList {
     /// # Errors
     /// Fails if the store cannot be read.
     pub async fn open(&self, store: Arc<dyn Store>) -> Result<(), StoreError> {
-        let row = store.get(BANS_KEY).await?.unwrap_or_else(|| "[]".into());
-        let saved = serde_json::from_slice::<Vec<BanRecord>>(&row).inspect_err(|error| {
-            warn!(code = "SEC003", %error, "the saved bans are damaged, and no longer apply");
-            // The store returns a damaged row as empty.
-            if !row.is_empty() {
-                store.report_undecodable("bans", &BANS_KEY);
+        let saved: Vec<BanRecord> = match self.row.load(&*store).await {
+            Err(error @ (StoreError::Corrupt { .. } | StoreError::Undecodable { .. })) => {
+                warn!(code = "SEC003", %error, "the saved bans are damaged, and no longer apply");
+                Vec::new()
             }
-        });
-        let saved = saved.unwrap_or_default();
+            loaded => loaded?.unwrap_or_default(),
+        };
         *self.store.lock() = Some(store);
         self.merge(saved.clone());
         // A standby may have received changes that the last active gateway did not save.
@@ -190,12 +195,7 @@ impl BanList {
         let Some(store) = self.store.lock().clone() else {
             return Ok(());
         };
-        store.check_replaceable(&BANS_KEY)?;
-        let _saving = self.saving.lock().await;
-        let row = serde_json::to_vec(&*self.records.borrow()).expect("the keys are strings");
-        // An operator must be able to ban the client that has filled the store.
-        let batch = Batch::new().put(BANS_KEY, row).with_reserve();
-        store.batch(batch).await?.await
+        self.row.save(&*store, || self.records.borrow()).await
     }
 
     /// Returns the bans that have not ended, ordered by their clients.

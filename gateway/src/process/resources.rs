@@ -15,7 +15,7 @@ use super::{RunError, fatal, storage_failure};
 use crate::config::Config;
 use crate::monitor::{GatewayState, NewFolder, timestamp};
 use crate::storage::Storage;
-use crate::storage::addresses::{self, BrokerAddresses};
+use crate::storage::addresses;
 use crate::telemetry::traces::Tracer;
 use crate::topology::{Topology, TopologyContext};
 
@@ -91,11 +91,11 @@ impl Resources {
         let planned = Arc::clone(&config);
         let prepared = spawn_blocking(move || planned.with_files(|| planner.prepare(&planned)));
         let mut prepared = prepared.await.map_err(fatal)??;
-        let mut stored_addresses = BrokerAddresses::new();
+        let address_row = addresses::row();
         if let Some(store) = &store {
             source_states.load(&**store).await;
-            stored_addresses = addresses::load(&**store).await;
-            prepared.restore_addresses(&stored_addresses);
+            let stored = address_row.load_or_default(&**store).await;
+            prepared.restore_addresses(&stored.unwrap_or_default());
         }
         prepared.open().await?;
         topology.commit(prepared).await;
@@ -110,7 +110,7 @@ impl Resources {
             topology.spawn_until_drain(|stop| async move {
                 let current = || state.preferred_addresses();
                 tokio::join!(
-                    addresses::track(&*store, stored_addresses, current, stop.clone()),
+                    addresses::track(&address_row, &*store, current, stop.clone()),
                     stop.run_until_cancelled(state.past().save_changes()),
                     stop.run_until_cancelled(source_states.save_changes(&*store))
                 );

@@ -5,26 +5,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_engine::store::{Batch, ClockReading, FirstStep, StoreClock, Table, record};
-use weida_engine::{Envelope, Store, StoreError};
+use weida_engine::store::{ClockReading, FirstStep, RowEncoding, SingleRow, StoreClock, Table};
+use weida_engine::{Envelope, Store};
 
 const KEY: Bytes = Table::Meta.fixed(b"Mroute-clock");
-const VERSION: u8 = 1;
 
 /// How often the system clock is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the last write may delay a shutdown.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Reads the stored reading. An unreadable one is ignored.
-pub(super) async fn load(store: &dyn Store) -> Result<Option<ClockReading>, StoreError> {
-    let value = store.get(KEY).await?;
-    Ok(value.and_then(|value| store.decode("clock", &KEY, VERSION, &value).ok()))
+/// Returns the row of the [`ClockReading`].
+pub(super) fn row() -> SingleRow {
+    SingleRow::new("clock", KEY, RowEncoding::Record(1))
 }
 
 /// Stores a reading now, at intervals, after each step of the system clock, and at `stop`. Passes the
 /// first step to `on_step`.
 pub(super) async fn track(
+    row: &SingleRow,
     store: &dyn Store,
     clock: &StoreClock,
     on_step: impl Fn(FirstStep),
@@ -46,21 +45,16 @@ pub(super) async fn track(
             let is_stale = (stored.as_ref()).is_none_or(|stored| stored.has_stepped(&reading));
             if is_stale || now >= due {
                 // A failed write is repeated at the next check.
-                stored = save(store, &reading).await.is_ok().then_some(reading);
+                let is_saved = row.save(store, || &reading).await.is_ok();
+                stored = is_saved.then_some(reading);
                 due = clock.next_save(now);
             }
             sleep_until(due.min(Instant::now() + CHECK_INTERVAL)).await;
         }
     };
     let _: Option<()> = stop.run_until_cancelled(tracking).await;
-    drop(timeout(LAST_WRITE_TIMEOUT, save(store, &check())).await);
-}
-
-async fn save(store: &dyn Store, reading: &ClockReading) -> Result<(), StoreError> {
-    store.check_replaceable(&KEY)?;
-    let value = record::encode(&KEY, VERSION, reading);
-    let batch = Batch::new().with_reserve().with_deferred_sync();
-    store.batch(batch.put(KEY, value)).await?.await
+    let reading = check();
+    drop(timeout(LAST_WRITE_TIMEOUT, row.save(store, || &reading)).await);
 }
 
 /// Returns the `received_at` that marks a restored message whose expiry is still provisional. No
@@ -99,11 +93,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn restart_continues_from_the_reading_after_a_jump() {
         let store = MemoryStore::new(u64::MAX, u64::MAX);
-        let clock = StoreClock::start(load(&store).await.unwrap());
-        let tracking = track(&store, &clock, drop, CancellationToken::new());
+        let row = row();
+        let clock = StoreClock::start(row.load(&store).await.unwrap());
+        let tracking = track(&row, &store, &clock, drop, CancellationToken::new());
         timeout(HOUR, tracking).await.unwrap_err();
 
-        let restarted = StoreClock::start(load(&store).await.unwrap());
+        let restarted = StoreClock::start(row.load(&store).await.unwrap());
         let now = Instant::now();
         assert!(restarted.millis(now).abs_diff(clock.millis(now)) < 60_000);
     }

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_engine::engine::{Engine, SpoolContents};
-use weida_engine::store::{Batch, ClockReading, KeyRange, StoreClock, Write};
+use weida_engine::store::{Batch, ClockReading, KeyRange, SingleRow, StoreClock, Write};
 use weida_engine::{RouteId, Store, StoreError};
 
 use super::clock;
@@ -33,6 +33,7 @@ const SAMPLE_BYTES: usize = 1 << 20;
 pub struct Persistence {
     store: Arc<dyn Store>,
     clock: StoreClock,
+    clock_row: SingleRow,
     is_durable: bool,
     store_failed: CancellationToken,
     routes: Mutex<RouteData>,
@@ -110,8 +111,10 @@ impl Persistence {
                 "found unreadable route records; they are quarantined unless the store is full"
             );
         }
+        let clock_row = clock::row();
         Ok(Self {
-            clock: start_clock(clock::load(&*store).await?),
+            clock: start_clock(clock_row.load_or_default(&*store).await?),
+            clock_row,
             moves: Arc::new(PendingMoves::load(Arc::clone(&store)).await?),
             store,
             is_durable: true,
@@ -159,7 +162,7 @@ impl Persistence {
                 engine.correct_times(|envelope| clock::correct(&self.clock, step, envelope));
             }
         };
-        clock::track(&*self.store, &self.clock, correct, stop).await;
+        clock::track(&self.clock_row, &*self.store, &self.clock, correct, stop).await;
     }
 
     /// Sets whether the store survives a restart. The default is `true`.

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use weida_engine::store::{Batch, Table, record};
+use weida_engine::store::{Batch, RowEncoding, SingleRow, Table};
 use weida_engine::{Store, StoreError};
 
 /// The key of the row, whose value is [`Targets`].
 const KEY: Bytes = Table::Gateway.fixed(b"!moves");
-const VERSION: u8 = 2;
+const ENCODING: RowEncoding = RowEncoding::Record(2);
 
 /// The target of each move, by the ID that has the messages.
 type Targets = BTreeMap<String, MoveTarget>;
@@ -30,20 +30,18 @@ pub(crate) struct MoveTarget {
 pub(crate) struct PendingMoves {
     store: Arc<dyn Store>,
     targets: Mutex<Targets>,
-    /// The value that the store has. The lock keeps the writes in order.
-    saved: tokio::sync::Mutex<Targets>,
+    row: SingleRow,
 }
 
 impl PendingMoves {
     /// Reads the record. A damaged one is ignored, which leaves the rest of each move orphaned.
     pub(super) async fn load(store: Arc<dyn Store>) -> Result<Self, StoreError> {
-        let row = store.get(KEY).await?;
-        let targets = row.and_then(|row| store.decode("spool moves", &KEY, VERSION, &row).ok());
-        let targets: Targets = targets.unwrap_or_default();
+        let batch = Batch::new().without_size_limit();
+        let row = SingleRow::new("spool moves", KEY, ENCODING).with_batch(batch);
         Ok(Self {
+            targets: Mutex::new(row.load_or_default(&*store).await?),
+            row,
             store,
-            saved: targets.clone().into(),
-            targets: targets.into(),
         })
     }
 
@@ -77,15 +75,6 @@ impl PendingMoves {
     /// # Errors
     /// Fails if the store rejects the write. The next call tries again.
     pub(crate) async fn save(&self) -> Result<(), StoreError> {
-        let mut saved = self.saved.lock().await;
-        let targets = self.all();
-        if *saved != targets {
-            self.store.check_replaceable(&KEY)?;
-            let row = record::encode(&KEY, VERSION, &targets);
-            let batch = Batch::new().without_size_limit().put(KEY, row);
-            self.store.batch(batch).await?.await?;
-            *saved = targets;
-        }
-        Ok(())
+        self.row.save(&*self.store, || self.targets.lock()).await
     }
 }

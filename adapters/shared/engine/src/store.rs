@@ -21,12 +21,14 @@ mod batch;
 mod clock;
 mod memory;
 pub mod record;
+mod single_row;
 mod table;
 mod undecodable;
 
 pub use batch::{Batch, KeyRange, Write};
 pub use clock::{ClockReading, FirstStep, ProvisionalTime, StoreClock};
 pub use memory::MemoryStore;
+pub use single_row::{RowEncoding, SingleRow};
 pub use table::Table;
 pub use undecodable::UndecodableRows;
 

@@ -4,15 +4,15 @@
 //! a row of the store, so that they hold after a restart or a failover.
 
 use std::collections::{BTreeMap, HashSet};
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use weida_engine::adapter::Process;
-use weida_engine::store::{Batch, Table};
+use weida_engine::store::{Batch, RowEncoding, SingleRow, Table};
 use weida_engine::{Engine, RouteId, StoreError};
 
 use super::{RouteRegistry, RouteSet};
@@ -21,8 +21,6 @@ use super::{RouteRegistry, RouteSet};
 const KEY: Bytes = Table::Gateway.fixed(b"!paused");
 /// How long a route may be paused without an alarm.
 const REMINDER_DELAY: Duration = Duration::from_hours(1);
-/// The time between attempts to write the row.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The paused routes, and their row in the store.
 #[derive(Debug)]
@@ -30,19 +28,18 @@ pub(crate) struct Pauses {
     process: Arc<Process>,
     /// When each ID was paused, as a timestamp of the store's clock.
     since: Mutex<BTreeMap<String, u64>>,
-    /// Held during a write, so that an older row cannot replace a newer one.
-    writing: tokio::sync::Mutex<()>,
-    /// Notified when the row may be out of date.
-    changed: Notify,
+    row: SingleRow,
 }
 
 impl Pauses {
     pub(super) fn new(process: Arc<Process>) -> Self {
+        // A full store or disk still accepts a batch that deletes a row and adds a slightly larger
+        // one. The number of routes bounds the growth.
+        let batch = Batch::new().delete(KEY).with_reserve();
         Self {
             process,
             since: Mutex::default(),
-            writing: tokio::sync::Mutex::default(),
-            changed: Notify::new(),
+            row: SingleRow::new("paused routes", KEY, RowEncoding::Json).with_batch(batch),
         }
     }
 
@@ -50,14 +47,9 @@ impl Pauses {
     pub(crate) async fn load(&self) {
         // A store that cannot be read ends the gateway.
         if let Some(store) = &self.process.store
-            && let Ok(Some(row)) = store.get(KEY).await
+            && let Ok(Some(since)) = self.row.load(&**store).await
         {
-            match serde_json::from_slice(&row) {
-                Ok(since) => *self.since.lock() = since,
-                // The store returns a damaged row as empty.
-                Err(_) if row.is_empty() => {}
-                Err(_) => drop(store.report_undecodable("paused routes", &KEY)),
-            }
+            *self.since.lock() = since;
         }
     }
 
@@ -71,7 +63,7 @@ impl Pauses {
         } else {
             since.remove(&id);
         }
-        self.changed.notify_one();
+        self.row.mark_changed();
         engine.set_paused(paused)
     }
 
@@ -86,24 +78,16 @@ impl Pauses {
         let Some(store) = &self.process.store else {
             return Ok(());
         };
-        store.check_replaceable(&KEY)?;
-        let _writing = self.writing.lock().await;
-        let row = serde_json::to_vec(&*self.since.lock()).expect("the keys are strings");
-        // A full store or disk still accepts a batch that deletes a row and adds a slightly larger
-        // one. The number of routes bounds the growth.
-        let batch = Batch::new().delete(KEY).put(KEY, row).with_reserve();
-        store.batch(batch).await?.await
+        self.row.save(&**store, || self.since.lock()).await
     }
 
     /// Saves each change until that succeeds, in case its own [`save`](Self::save) has failed or was
     /// cancelled. Never returns.
     pub(crate) async fn save_changes(&self) {
-        loop {
-            self.changed.notified().await;
-            while self.save().await.is_err() {
-                sleep(RETRY_DELAY).await;
-            }
-        }
+        let Some(store) = &self.process.store else {
+            return pending().await;
+        };
+        self.row.save_changes(&**store, || self.since.lock()).await;
     }
 
     /// Ends the pauses of the routes that are not `configured`.
@@ -114,7 +98,7 @@ impl Pauses {
         }
         self.since.lock().retain(|id, _| !is_removed(id));
         if self.save().await.is_err() {
-            self.changed.notify_one();
+            self.row.mark_changed();
         }
     }
 }

@@ -8,32 +8,29 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use smart_default::SmartDefault;
 use tracing::{debug, info, warn};
 
 use super::context::ComponentContext;
 use crate::engine::route::Route;
 use crate::message::reason::Reason;
 use crate::message::route_id::RouteId;
-use crate::store::{Batch, KeyRange, Store, StoreError, Table, key_hash, record};
+use crate::store::{Batch, KeyRange, RowEncoding, SingleRow, Store, StoreError, Table, key_hash};
 
 /// The key of the row that holds the [`SourceStates`].
 const KEY: Bytes = Table::Gateway.fixed(b"!sources");
-const VERSION: u8 = 1;
+const ENCODING: RowEncoding = RowEncoding::Record(1);
 /// Maximum number of entries per route. An edit of `from` can add one, which replaces the oldest.
 const MAX_ENTRIES: usize = 16;
 /// Maximum number of sessions at brokers that are described.
 const MAX_SESSIONS: usize = 256;
 /// Maximum number of rows that are deleted at once.
 const BATCH_ROWS: usize = 1024;
-/// The pause after a failed write.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns the name of a route's queue, consumer or group if the configuration names none.
 ///
@@ -103,11 +100,12 @@ impl fmt::Display for Entry {
 }
 
 /// The state that all sources have reported. It is a [shared value](super::Process::shared).
-#[derive(Debug, Default)]
+#[derive(Debug, SmartDefault)]
 pub struct SourceStates {
     /// By route ID. The entry that was reported last comes last.
     routes: Mutex<BTreeMap<String, Vec<Entry>>>,
-    changed: Notify,
+    #[default(SingleRow::new("list of source states", KEY, ENCODING))]
+    row: SingleRow,
     /// See [`record_session`](Self::record_session). By broker and client ID.
     sessions: Mutex<BTreeMap<(String, String), Reason>>,
 }
@@ -117,28 +115,14 @@ impl SourceStates {
     ///
     /// A row that cannot be read is ignored, because the running routes report their state again.
     pub async fn load(&self, store: &dyn Store) {
-        if let Ok(Some(row)) = store.get(KEY).await
-            && let Ok(routes) = store.decode("list of source states", &KEY, VERSION, &row)
-        {
+        if let Ok(Some(routes)) = self.row.load(store).await {
             *self.routes.lock() = routes;
         }
     }
 
     /// Writes each change to the store, and retries if that fails. Never returns.
     pub async fn save_changes(&self, store: &dyn Store) {
-        loop {
-            self.changed.notified().await;
-            while self.save(store).await.is_err() {
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        }
-    }
-
-    async fn save(&self, store: &dyn Store) -> Result<(), StoreError> {
-        store.check_replaceable(&KEY)?;
-        let row = record::encode(&KEY, VERSION, &*self.routes.lock());
-        let batch = Batch::new().put(KEY, row).with_reserve();
-        store.batch(batch.with_deferred_sync()).await?.await
+        self.row.save_changes(store, || self.routes.lock()).await;
     }
 
     /// Records that a broker keeps a session after the gateway stops. The remedy of `description`
@@ -195,7 +179,7 @@ impl SourceStates {
             entries.retain(|entry| id != route || !entry.is_left_behind(source));
             !entries.is_empty()
         });
-        self.changed.notify_one();
+        self.row.mark_changed();
     }
 
     /// Forgets that any route has `state` at the `[[broker]]` named `broker`. This is for an object
@@ -205,7 +189,7 @@ impl SourceStates {
             entries.retain(|entry| entry.broker != broker || entry.state != *state);
             !entries.is_empty()
         });
-        self.changed.notify_one();
+        self.row.mark_changed();
     }
 
     /// Deletes the rows of a route that is not running, and forgets its objects at brokers.
@@ -217,7 +201,7 @@ impl SourceStates {
             delete_rows(store, KeyRange::prefix(route_prefix(route))).await?;
         }
         self.routes.lock().remove(route);
-        self.changed.notify_one();
+        self.row.mark_changed();
         Ok(())
     }
 }
@@ -333,7 +317,7 @@ impl StateRecorder {
             entries.remove(0);
         }
         entries.push(new);
-        self.states.changed.notify_one();
+        self.states.row.mark_changed();
     }
 
     /// Reports that the route reads no object with a default name.
@@ -349,7 +333,7 @@ impl StateRecorder {
                 warn!(code = "RTE022", route = %self.name, object = %entry,
                     "route no longer reads an object that it created at the broker");
                 entry.is_replaced = true;
-                self.states.changed.notify_one();
+                self.states.row.mark_changed();
             }
         }
     }
@@ -363,55 +347,41 @@ impl StateRecorder {
 #[derive(Debug)]
 pub struct LastSeenRow {
     store: Option<Arc<dyn Store>>,
-    key: Bytes,
-    /// The record that the store is known to have.
-    stored: Option<Bytes>,
+    row: SingleRow,
 }
 
 impl LastSeenRow {
     /// Creates the handle of a route's row. Each `protocol` has its own row, with one type of value.
     #[must_use]
     pub fn new(cx: &ComponentContext, route: &RouteId, protocol: &str) -> Self {
+        let key = row_key(route, &["last seen", protocol]).into();
+        let row = SingleRow::new("last seen state of sources", key, ENCODING);
+        let batch = Batch::new().with_deferred_sync();
         Self {
             store: cx.process.store.clone(),
-            key: row_key(route, &["last seen", protocol]).into(),
-            stored: None,
+            row: row.with_batch(batch).without_waiting(),
         }
     }
 
     /// Returns the value, or `None` if it is missing or cannot be read. Cancel safe.
     pub async fn load<T: DeserializeOwned>(&mut self) -> Option<T> {
-        let store = self.store.as_ref()?;
-        self.stored = store.get(self.key.clone()).await.ok()?;
-        let row = self.stored.as_ref()?;
-        let decoded = store.decode("last seen state of sources", &self.key, VERSION, row);
-        if matches!(decoded, Err(StoreError::Undecodable { .. })) {
-            // The row must not be replaced.
-            self.store = None;
-        }
-        decoded.ok()
+        self.row.load(self.store.as_deref()?).await.ok()?
     }
 
     /// Writes `value` if it has changed, without waiting for a sync. Cancel safe.
     pub async fn save<T: Serialize + Sync>(&mut self, value: &T) {
-        let Some(store) = &self.store else {
-            return;
-        };
-        let row = record::encode(&self.key, VERSION, value);
-        if self.stored.as_ref() == Some(&row) {
-            return;
-        }
-        self.stored = None;
-        let batch = Batch::new().put(self.key.clone(), row.clone());
-        match store.batch(batch.with_deferred_sync()).await {
-            Ok(_unsynced) => self.stored = Some(row),
-            Err(error) => debug!(%error, "failed to store what the source last saw"),
+        if let Some(store) = &self.store
+            && let Err(error) = self.row.save(&**store, || value).await
+        {
+            debug!(%error, "failed to store what the source last saw");
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
     use crate::adapter::memory::MemoryRouteTable;
     use crate::message::names::{Template, WEIDA};
@@ -465,7 +435,9 @@ mod tests {
             let batch = Batch::new().put(key(id), vec![1]);
             store.batch(batch).await.unwrap().await.unwrap();
         }
-        cx.shared::<SourceStates>().save(&store).await.unwrap();
+        let states = cx.shared::<SourceStates>();
+        let saving = states.save_changes(&store);
+        assert!(saving.now_or_never().is_none());
 
         let states = SourceStates::default();
         states.load(&store).await;

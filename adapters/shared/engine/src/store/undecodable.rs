@@ -58,17 +58,4 @@ impl dyn Store {
             decoded => decoded,
         }
     }
-
-    /// Checks that an owner of a single row may replace it.
-    ///
-    /// # Errors
-    /// Fails with [`StoreError::Undecodable`] if the row has been reported.
-    pub fn check_replaceable(&self, key: &Bytes) -> Result<(), StoreError> {
-        if let Some(rows) = self.undecodable_rows()
-            && rows.first_keys.lock().values().any(|first| first == key)
-        {
-            return Err(StoreError::Undecodable { key: key.clone() });
-        }
-        Ok(())
-    }
 }
