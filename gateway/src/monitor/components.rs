@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida_engine::Reason;
 use weida_engine::adapter::status::{BrokerState, BrokerStatus};
-use weida_engine::adapter::{AnyAdapter, AnyComponent, RoleKind};
+use weida_engine::adapter::{AnyAdapter, Component, RoleKind};
 use weida_engine::config::Bind;
 
 use super::GatewayState;
@@ -24,7 +24,7 @@ pub struct ComponentEntry {
     /// The component's adapter.
     pub adapter: AnyAdapter,
     /// The handle for querying and controlling the component.
-    pub handle: Arc<dyn AnyComponent>,
+    pub handle: Arc<dyn Component>,
     /// The connection status. Only meaningful for a broker.
     pub status: BrokerStatus,
     /// Why the component has failed to open, if it has.

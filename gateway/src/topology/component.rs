@@ -1,7 +1,5 @@
 //! A running component (a listener or broker connection), and the lifecycle of its task.
 
-use std::collections::HashSet;
-use std::future::ready;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -9,13 +7,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::error;
 use weida_engine::adapter::status::{BrokerState, BrokerStatus, ConnectionStatus};
-use weida_engine::adapter::{
-    AnyComponent, AnySpec, ClientSession, ComponentContext, ComponentError, Incident,
-    PreparedReload, Reload, Task,
-};
-use weida_engine::config::Bind;
+use weida_engine::adapter::{AnySpec, Component, ComponentError, Task};
 use weida_engine::metrics::MetricsScope;
-use weida_engine::{BoxFuture, Reason, RouteId, TaskScope};
+use weida_engine::{Reason, TaskScope};
 
 use crate::monitor::ComponentEntry;
 
@@ -28,7 +22,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(super) struct RunningComponent {
     pub(super) spec: AnySpec,
-    pub(super) handle: Arc<dyn AnyComponent>,
+    pub(super) handle: Arc<dyn Component>,
     /// The scope that owns the component's metrics. Like `status`, it is passed on to a replacement
     /// component.
     pub(super) metrics: MetricsScope,
@@ -141,57 +135,7 @@ impl Unbuilt {
     }
 }
 
-impl AnyComponent for Unbuilt {
-    fn plan_reload(&self, _: &AnySpec, _: &AnySpec, _: &mut HashSet<RouteId>) -> Reload {
-        Reload::Restart
-    }
-
-    fn prepare_reload<'a>(
-        &'a self,
-        _: &'a AnySpec,
-        _: &'a AnySpec,
-        _: &'a mut HashSet<RouteId>,
-        _: ComponentContext,
-    ) -> BoxFuture<'a, Result<Option<Box<dyn PreparedReload>>, ComponentError>> {
-        Box::pin(ready(Ok(None)))
-    }
-
-    fn removed(&self, _: bool, _: &[RouteId]) {}
-
-    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
-        Vec::new()
-    }
-
-    fn sessions(&self) -> Vec<ClientSession> {
-        Vec::new()
-    }
-
-    fn subscriptions(&self, _: u64) -> Vec<String> {
-        Vec::new()
-    }
-
-    fn end_session(&self, _: u64, _: bool) -> bool {
-        false
-    }
-
-    fn is_persisting(&self) -> bool {
-        true
-    }
-
-    fn incidents(&self) -> Vec<Incident> {
-        Vec::new()
-    }
-
-    fn messages_served(&self, _: &str) -> Option<u64> {
-        None
-    }
-
-    fn before_drain(&self) -> BoxFuture<'_, ()> {
-        Box::pin(ready(()))
-    }
-
-    fn refresh_metrics(&self) {}
-}
+impl Component for Unbuilt {}
 
 pub(super) fn log_failure_to_open(name: &str, error: &ComponentError) {
     error!(

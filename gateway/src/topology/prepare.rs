@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use weida_engine::RouteId;
 use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::adapter::{
-    AnyComponent, AnySpec, ComponentContext, ComponentError, PreparedReload, Reload, RoleKind, Task,
+    AnySpec, Component, ComponentContext, ComponentError, PreparedReload, Reload, RoleKind, Task,
 };
 use weida_engine::config::{Diagnostic, Diagnostics, Location};
 use weida_engine::metrics::MetricsScope;
@@ -130,7 +130,9 @@ impl ReloadPlanner {
             for (spec, action) in config.components.iter().zip(&mut actions) {
                 match *action {
                     Action::Update(old) => {
-                        let reload = old.handle.plan_reload(&old.spec, spec, &mut rebuilt_routes);
+                        let reload = old
+                            .spec
+                            .plan_reload(&*old.handle, spec, &mut rebuilt_routes);
                         if reload == Reload::Restart {
                             *action = Action::Build(Some(old));
                         }
@@ -219,8 +221,8 @@ impl ReloadPlanner {
             Action::Skip(old) => (Arc::clone(&old.handle), old.lifetime.clone()),
             Action::Update(old) => {
                 let update = old
-                    .handle
-                    .prepare_reload(&old.spec, spec, rebuilt_routes, cx);
+                    .spec
+                    .prepare_reload(&*old.handle, spec, rebuilt_routes, cx);
                 prepared.updates.extend(update.await?);
                 (Arc::clone(&old.handle), old.lifetime.clone())
             }
@@ -238,7 +240,7 @@ impl ReloadPlanner {
                     Some(error) => Err(error),
                     None => spec.build(cx).await,
                 };
-                let handle: Arc<dyn AnyComponent> = match built {
+                let handle: Arc<dyn Component> = match built {
                     Ok((handle, task)) => {
                         prepared.tasks.push((prepared.components.len(), task));
                         handle

@@ -8,7 +8,7 @@ use weida_engine::access::auth::{DEFAULT_MAX_SESSIONS, PrincipalKind};
 use weida_engine::adapter::{
     Adapter, Component, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, HttpRequests, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan,
-    SinkCaps, SourceCaps, Task,
+    Reloadable, SinkCaps, SourceCaps, Task,
 };
 use weida_engine::config::{AuthMethod, Bind, Diagnostics, Empty, ListenerConfig};
 use weida_engine::{HeaderNames, report};
@@ -213,7 +213,7 @@ pub(crate) struct ListenerHandle {
     address: SocketAddr,
 }
 
-impl Component<HttpListener> for ListenerHandle {
+impl Reloadable<HttpListener> for ListenerHandle {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, HttpListener>) -> Reload {
         let current = &plan.current.instance().common;
         let next = &plan.next.instance().common;
@@ -245,7 +245,9 @@ impl Component<HttpListener> for ListenerHandle {
             }
         })))
     }
+}
 
+impl Component for ListenerHandle {
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
         vec![(Arc::clone(&self.state.name), Bind::Ip(self.address))]
     }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use weida_engine::access::account::{Accounts, Resource};
 use weida_engine::access::auth::testing::Users;
 use weida_engine::adapter::memory::IngressProbe;
-use weida_engine::adapter::{ComponentSpec, Reload, ReloadPlan, SinkCaps};
+use weida_engine::adapter::{ComponentSpec, Reload, ReloadPlan, Reloadable, SinkCaps};
 use weida_engine::{
     Component, DropCause, Headers, MemoryRouteTable, Outcome, Principal, Refusal, Reply,
     RequestFailure,

@@ -9,7 +9,8 @@ use weida_engine::adapter::setup::BrokerSetup;
 use weida_engine::adapter::{
     Acks, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, Flow,
     GatewaySettings, GraphNode, Incident, IncidentKind, Instance, InstanceCaps, PreparedReload,
-    ProbeResult, ReadAhead, Reload, ReloadPlan, RouteSpec, SinkCaps, SourceCaps, Support, Task,
+    ProbeResult, ReadAhead, Reload, ReloadPlan, Reloadable, RouteSpec, SinkCaps, SourceCaps,
+    Support, Task,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Section};
 use weida_engine::{
@@ -240,7 +241,7 @@ impl Adapter for MqttBroker {
     }
 }
 
-impl Component<MqttBroker> for MqttClient {
+impl Reloadable<MqttBroker> for MqttClient {
     fn plan_reload(&self, _: &mut ReloadPlan<'_, MqttBroker>) -> Reload {
         Reload::InPlace
     }
@@ -259,7 +260,9 @@ impl Component<MqttBroker> for MqttClient {
         let apply = self.prepare(&config(plan.next), &cx, &unchanged)?;
         Ok(Some(Box::new(apply)))
     }
+}
 
+impl Component for MqttClient {
     fn removed(&self, routes_moved: bool, next_routes: &[RouteId]) {
         self.leave_shared_subscriptions(next_routes);
         if routes_moved {

@@ -12,7 +12,7 @@ use weida_engine::access::auth::{DEFAULT_MAX_SESSIONS, PrincipalKind};
 use weida_engine::adapter::{
     ClientSession, ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, GraphNode,
     Incident, IncidentKind, Instance, InstanceCaps, PreparedReload, Receiver, Reload, ReloadPlan,
-    SinkCaps, SourceCaps, Task, WatchedCounter,
+    Reloadable, SinkCaps, SourceCaps, Task, WatchedCounter,
 };
 use weida_engine::config::{Diagnostics, KIB, ListenerConfig};
 use weida_engine::{Adapter, BoxFuture, Component, ComponentContext, Level};
@@ -198,7 +198,7 @@ impl Adapter for MqttListener {
     }
 }
 
-impl Component<MqttListener> for MqttServer {
+impl Reloadable<MqttListener> for MqttServer {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, MqttListener>) -> Reload {
         // A running sink has a copy of these settings of its listener, so its route must be rebuilt
         // if they change.
@@ -224,7 +224,9 @@ impl Component<MqttListener> for MqttServer {
             self.prepare(&server_config(plan.next), &cx)?,
         )))
     }
+}
 
+impl Component for MqttServer {
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
         self.addresses()
     }

@@ -55,15 +55,13 @@ pub use self::caps::{
     Spread, Subscriptions, Support, TextTemplate,
 };
 pub use self::component::{
-    ClientSession, Component, ComponentError, PreparedReload, Reload, ReloadPlan, Task,
+    ClientSession, Component, ComponentError, PreparedReload, Reload, ReloadPlan, Reloadable, Task,
 };
 pub use self::context::{ComponentContext, InheritedSocket, Process, SocketPool};
 pub use self::demand::{FanOut, TopicDrops, Upstream};
 pub use self::denials::{DeniedTopics, TopicAccess};
 pub use self::drain::DrainPhases;
-pub use self::erased::{
-    AdapterInfo, AnyAdapter, AnyComponent, AnyEnd, AnyInstance, AnySpec, RouteEnd,
-};
+pub use self::erased::{AdapterInfo, AnyAdapter, AnyEnd, AnyInstance, AnySpec, RouteEnd};
 pub use self::incidents::{IdConflicts, Incident, IncidentKind, SlowSubscriber};
 pub use self::peers::{
     DeniedPeer, HubInfo, Links, PeerConnection, Peers, SiteAlarm, SiteHealth, SiteInfo, UnknownKey,
@@ -129,7 +127,7 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     /// The protocol's keys in `route.to`.
     type Sink: Config;
     /// The handle to a running component.
-    type Component: Component<Self>;
+    type Component: Reloadable<Self>;
 
     /// Checks one `[[broker]]` or `[[listener]]` table, and may fill in derived values.
     fn check_instance(

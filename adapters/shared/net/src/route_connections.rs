@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error_span, field};
 use weida_engine::adapter::{
     Adapter, Component, ComponentContext, ComponentError, ComponentSpec, Incident, PreparedReload,
-    Reload, ReloadPlan, RouteEndSpec, Task,
+    Reload, ReloadPlan, Reloadable, RouteEndSpec, Task,
 };
 use weida_engine::{BoxFuture, RouteId};
 
@@ -189,7 +189,7 @@ fn changed_ends<T: PartialEq>(
     changed.map(|end| end.spec.route.id.clone()).collect()
 }
 
-impl<A: Adapter> Component<A> for RouteConnections<A> {
+impl<A: Adapter> Reloadable<A> for RouteConnections<A> {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, A>) -> Reload {
         if !plan.current.same_apart_from_routes(plan.next) {
             return Reload::Restart;
@@ -223,7 +223,9 @@ impl<A: Adapter> Component<A> for RouteConnections<A> {
             pool: self.client.pool().cloned(),
         })))
     }
+}
 
+impl<A: Adapter> Component for RouteConnections<A> {
     fn incidents(&self) -> Vec<Incident> {
         self.client.incidents()
     }

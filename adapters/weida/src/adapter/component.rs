@@ -16,7 +16,7 @@ use weida::Trust;
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
     BindRetry, ComponentError, Incident, Links, Peers, PreparedReload, Process, Reload, ReloadPlan,
-    Task,
+    Reloadable, Task,
 };
 use weida_engine::config::{Bind, Limits, NamedPeer};
 use weida_engine::metrics::MetricsScope;
@@ -212,7 +212,7 @@ impl ComponentState {
     }
 }
 
-impl Component<WeidaAdapter> for WeidaComponent {
+impl Reloadable<WeidaAdapter> for WeidaComponent {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, WeidaAdapter>) -> Reload {
         // A path is bound on every listener, with that listener's size limit. So a route that binds
         // a path must be rebuilt if the listeners or their limits change.
@@ -253,7 +253,9 @@ impl Component<WeidaAdapter> for WeidaComponent {
         update.closed_to_wildcards = paths::closed_to_wildcards(plan.current, plan.next);
         Ok(Some(Box::new(update)))
     }
+}
 
+impl Component for WeidaComponent {
     fn removed(&self, _routes_moved: bool, _next_routes: &[RouteId]) {
         self.0.context.stop_sources.cancel();
         let listeners = std::mem::take(&mut self.0.active.lock().listeners);

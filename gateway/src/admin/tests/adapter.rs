@@ -8,7 +8,8 @@ use serde::Deserialize;
 use weida_engine::access::auth::PrincipalKind;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, ClientSession, Component, ComponentContext, ComponentError, ComponentSpec,
-    EndContext, GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task,
+    EndContext, GatewaySettings, Instance, InstanceCaps, Reloadable, Role, SinkCaps, SourceCaps,
+    Task,
 };
 use weida_engine::config::{Bind, BrokerConfig, Diagnostics, Empty, ListenerConfig};
 use weida_engine::{TopicSyntax, WEIDA};
@@ -95,7 +96,9 @@ impl<R: Role> Adapter for FakeAdapter<R> {
     }
 }
 
-impl<R: Role> Component<FakeAdapter<R>> for FakeComponent {
+impl<R: Role> Reloadable<FakeAdapter<R>> for FakeComponent {}
+
+impl Component for FakeComponent {
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
         let bound = |name| (name, Bind::Ip(([127, 0, 0, 1], 1883).into()));
         self.listener.iter().cloned().map(bound).collect()

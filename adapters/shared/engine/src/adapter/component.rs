@@ -1,6 +1,7 @@
 //! The runtime side of an adapter: the handle to a running broker connection or listener, its task,
 //! and how it handles configuration reloads.
 
+use std::any::Any;
 use std::collections::HashSet;
 use std::error::Error;
 use std::fmt;
@@ -19,36 +20,8 @@ use crate::{Reason, remedy};
 
 /// The handle to a running broker connection or listener. Its [`Task`] does the I/O.
 ///
-/// Every method has a default, and `()` is a component that restarts whenever it changes. No
-/// method except [`prepare_reload`](Self::prepare_reload) may block.
-pub trait Component<A: Adapter>: Send + Sync + 'static {
-    /// Decides whether the component applies a reload in place or restarts.
-    ///
-    /// The gateway calls this repeatedly, until no component adds a route to
-    /// [`ReloadPlan::recreated_routes`]. A restart adds all routes of the component.
-    fn plan_reload(&self, plan: &mut ReloadPlan<'_, A>) -> Reload {
-        if plan.is_unchanged() {
-            Reload::InPlace
-        } else {
-            Reload::Restart
-        }
-    }
-
-    /// Prepares an in-place reload, which includes reading certificates again.
-    ///
-    /// `cx` provides the source and sink handles of the next configuration. This runs on a thread
-    /// that may block on files. Dropping the result must change nothing.
-    ///
-    /// # Errors
-    /// An error rejects the whole reload.
-    fn prepare_reload(
-        &self,
-        _plan: &ReloadPlan<'_, A>,
-        _cx: ComponentContext,
-    ) -> impl Future<Output = Result<Option<Box<dyn PreparedReload>>, ComponentError>> + Send {
-        ready(Ok(None))
-    }
-
+/// Every method has a default, and none may block.
+pub trait Component: Any + Send + Sync {
     /// Notifies the component that a reload removed it, before its task is stopped. `routes_moved`
     /// is true if no removed route still delivers to it. `next_routes` are all routes of the next
     /// configuration.
@@ -100,12 +73,45 @@ pub trait Component<A: Adapter>: Send + Sync + 'static {
     fn refresh_metrics(&self) {}
 }
 
-impl<A: Adapter> Component<A> for () {}
+/// A [`Component`] of the adapter `A`, and how it handles a reload.
+///
+/// By default it restarts whenever it changes, as `()` does.
+pub trait Reloadable<A: Adapter>: Component {
+    /// Decides whether the component applies a reload in place or restarts. This must not block.
+    ///
+    /// The gateway calls this repeatedly, until no component adds a route to
+    /// [`ReloadPlan::recreated_routes`]. A restart adds all routes of the component.
+    fn plan_reload(&self, plan: &mut ReloadPlan<'_, A>) -> Reload {
+        if plan.is_unchanged() {
+            Reload::InPlace
+        } else {
+            Reload::Restart
+        }
+    }
+
+    /// Prepares an in-place reload, which includes reading certificates again.
+    ///
+    /// `cx` provides the source and sink handles of the next configuration. This runs on a thread
+    /// that may block on files. Dropping the result must change nothing.
+    ///
+    /// # Errors
+    /// An error rejects the whole reload.
+    fn prepare_reload(
+        &self,
+        _plan: &ReloadPlan<'_, A>,
+        _cx: ComponentContext,
+    ) -> impl Future<Output = Result<Option<Box<dyn PreparedReload>>, ComponentError>> + Send {
+        ready(Ok(None))
+    }
+}
+
+impl Component for () {}
+impl<A: Adapter> Reloadable<A> for () {}
 
 /// How a component applies a configuration reload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reload {
-    /// The component keeps running, and applies any change through [`Component::prepare_reload`].
+    /// The component keeps running, and applies any change through [`Reloadable::prepare_reload`].
     InPlace,
     /// The component is stopped and replaced.
     Restart,

@@ -4,24 +4,25 @@
 //! A *route end* is the `from` or `to` table of a route. An *instance* is a `[[broker]]` or
 //! `[[listener]]` table.
 
+mod spec;
+
 use std::any::{Any, TypeId};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+pub use self::spec::AnySpec;
+use self::spec::DynSpec;
 use super::{
-    Adapter, ClientSession, Component, ComponentContext, ComponentError, ComponentSpec, EndContext,
-    EndScope, Exchange, GatewaySettings, Incident, Instance, InstanceCaps, PreparedReload,
-    ProbeResult, Reload, ReloadPlan, Role, RoleKind, RouteEndSpec, RouteSpec, SinkCaps, SourceCaps,
-    Subscriptions, Task,
+    Adapter, ComponentError, ComponentSpec, EndContext, EndScope, Exchange, GatewaySettings,
+    Instance, InstanceCaps, Role, RoleKind, RouteEndSpec, RouteSpec, SinkCaps, SourceCaps,
+    Subscriptions,
 };
 use crate::access::acl::{AclRule, StoredPublish};
-use crate::config::{Bind, BrokerConfig, Config, Diagnostics, ListenerConfig, Reader, Section};
+use crate::config::{BrokerConfig, Config, Diagnostics, ListenerConfig, Reader, Section};
+use crate::dyn_eq::DynEq;
 use crate::engine::End;
-use crate::{BoxFuture, RouteId};
-#[cfg(feature = "cluster")]
-use {super::OpenedLog, crate::cluster::LogSpec};
 
 /// The constants of an [`Adapter`].
 #[derive(Debug, Clone, Copy)]
@@ -64,7 +65,11 @@ pub struct AdapterInfo {
 
 /// An entry of the gateway's registry. It dereferences to its [`AdapterInfo`].
 #[derive(Clone)]
-pub struct AnyAdapter(Arc<(AdapterInfo, TypeId, Box<dyn DynAdapter>)>);
+pub struct AnyAdapter {
+    info: Arc<AdapterInfo>,
+    type_id: TypeId,
+    typed: &'static dyn DynAdapter,
+}
 
 impl AnyAdapter {
     /// Erases the type of an adapter.
@@ -89,11 +94,11 @@ impl AnyAdapter {
             source_schema: crate::config::ordered_schema::<A::Source>,
             sink_schema: crate::config::ordered_schema::<A::Sink>,
         };
-        Self(Arc::new((
-            info,
-            TypeId::of::<A>(),
-            Box::new(PhantomData::<A>),
-        )))
+        Self {
+            info: Arc::new(info),
+            type_id: TypeId::of::<A>(),
+            typed: &PhantomData::<A>,
+        }
     }
 
     /// Reads and checks the keys of a broker or listener. The caller finishes `reader`.
@@ -106,8 +111,7 @@ impl AnyAdapter {
         out: &mut Diagnostics,
     ) -> Option<AnyInstance> {
         let (typed, caps) =
-            self.0
-                .2
+            self.typed
                 .read_instance(Arc::clone(&name), section, reader, settings, out)?;
         Some(AnyInstance {
             adapter: self.clone(),
@@ -133,7 +137,7 @@ impl AnyAdapter {
             instance,
             section: section.clone(),
             end,
-            config: self.0.2.read_end(end, reader, out)?,
+            config: self.typed.read_end(end, reader, out)?,
         })
     }
 
@@ -159,7 +163,7 @@ impl AnyAdapter {
         } else {
             vec![&adapter_instances[..]]
         };
-        let typed = self.0.2.specs(&groups, &ends, acl, settings, out);
+        let typed = self.typed.specs(&groups, &ends, acl, settings, out);
         let specs = groups.iter().zip(typed).map(|(group, typed)| AnySpec {
             adapter: self.clone(),
             instances: group
@@ -176,13 +180,13 @@ impl std::ops::Deref for AnyAdapter {
     type Target = AdapterInfo;
 
     fn deref(&self) -> &AdapterInfo {
-        &self.0.0
+        &self.info
     }
 }
 
 impl PartialEq for AnyAdapter {
     fn eq(&self, other: &Self) -> bool {
-        self.0.1 == other.0.1
+        self.type_id == other.type_id
     }
 }
 
@@ -252,7 +256,7 @@ impl AnyEnd {
     /// See [`Adapter::source_exchange`] and [`Adapter::sink_exchange`].
     #[must_use]
     pub fn exchange(&self, instances: &[AnyInstance], scope: EndScope<'_>) -> Exchange {
-        self.adapter.0.2.exchange(self, instances, scope)
+        self.adapter.typed.exchange(self, instances, scope)
     }
 
     /// See [`Adapter::source_caps`]. This must be a source.
@@ -262,11 +266,7 @@ impl AnyEnd {
         scope: EndScope<'_>,
         out: &mut Diagnostics,
     ) -> SourceCaps {
-        self.adapter
-            .clone()
-            .0
-            .2
-            .source_caps(self, instances, scope, out)
+        self.adapter.typed.source_caps(self, instances, scope, out)
     }
 
     /// See [`Adapter::sink_caps`]. This must be a sink.
@@ -276,18 +276,14 @@ impl AnyEnd {
         scope: EndScope<'_>,
         out: &mut Diagnostics,
     ) -> SinkCaps {
-        self.adapter
-            .clone()
-            .0
-            .2
-            .sink_caps(self, instances, scope, out)
+        self.adapter.typed.sink_caps(self, instances, scope, out)
     }
 
     /// See [`Adapter::subscriptions`]. This must be the source that `caps` describes.
     #[must_use]
     pub fn subscriptions(&self, caps: &SourceCaps, sink: &Self) -> Option<Subscriptions> {
         if self.adapter == sink.adapter {
-            self.adapter.0.2.subscriptions(self, caps, sink)
+            self.adapter.typed.subscriptions(self, caps, sink)
         } else {
             Some(Subscriptions::of(caps))
         }
@@ -298,7 +294,7 @@ impl AnyEnd {
     pub fn receives_same_messages(&self, other: &Self) -> bool {
         self.adapter == other.adapter
             && self.instance == other.instance
-            && self.adapter.0.2.receive_same_messages(self, other)
+            && self.adapter.typed.receive_same_messages(self, other)
     }
 
     fn typed<T: Config>(&self) -> &T {
@@ -328,7 +324,7 @@ impl PartialEq for AnyEnd {
     fn eq(&self, other: &Self) -> bool {
         self.adapter == other.adapter
             && self.instance == other.instance
-            && self.config.equals(&*other.config)
+            && DynEq::dyn_eq(&*self.config, &*other.config)
     }
 }
 
@@ -355,229 +351,9 @@ impl RouteEnd<'_> {
     }
 }
 
-/// A [`ComponentSpec`] of any adapter. Clones are cheap.
-#[derive(Debug, Clone)]
-pub struct AnySpec {
-    /// The adapter that builds the component.
-    pub adapter: AnyAdapter,
-    /// The names of the component's brokers or listeners.
-    pub instances: Vec<Arc<str>>,
-    typed: Arc<dyn DynSpec>,
-}
+trait DynConfig: DynEq + fmt::Debug + Send + Sync {}
 
-impl AnySpec {
-    /// Returns the name of the broker or listener, or the protocol if the adapter is shared.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        match &self.instances[..] {
-            [name] if !self.adapter.shared => name,
-            _ => self.adapter.protocol,
-        }
-    }
-
-    /// Returns whether both configure the same component, possibly in different ways.
-    #[must_use]
-    pub fn is_same_component(&self, other: &Self) -> bool {
-        self.adapter == other.adapter && self.name() == other.name()
-    }
-
-    /// Returns the typed specification if it belongs to adapter `A`.
-    #[must_use]
-    pub fn downcast<A: Adapter>(&self) -> Option<&ComponentSpec<A>> {
-        (&*self.typed as &dyn Any).downcast_ref()
-    }
-
-    /// See [`ComponentSpec::routes`].
-    #[must_use]
-    pub fn routes(&self) -> Vec<RouteId> {
-        self.typed.route_ids()
-    }
-
-    /// Returns a copy with only those sources and sinks for which `keep` returns true.
-    #[must_use]
-    pub fn with_ends(&self, keep: impl Fn(&RouteId, End) -> bool) -> Self {
-        Self {
-            typed: self.typed.with_ends(&keep),
-            ..self.clone()
-        }
-    }
-
-    /// See [`Adapter::max_memory`].
-    #[must_use]
-    pub fn max_memory(&self) -> u64 {
-        self.typed.max_memory()
-    }
-
-    /// See [`Adapter::probe`].
-    pub async fn probe(&self) -> Vec<ProbeResult> {
-        self.typed.probe().await
-    }
-
-    /// See [`Adapter::open_log`].
-    #[must_use]
-    #[cfg(feature = "cluster")]
-    pub fn open_log(&self, log: &LogSpec) -> Option<OpenedLog> {
-        self.typed.open_log(log)
-    }
-
-    /// See [`Adapter::build`].
-    ///
-    /// # Errors
-    /// Returns the adapter's error.
-    pub async fn build(
-        &self,
-        cx: ComponentContext,
-    ) -> Result<(Arc<dyn AnyComponent>, Task), ComponentError> {
-        self.typed.build(cx).await
-    }
-}
-
-impl PartialEq for AnySpec {
-    fn eq(&self, other: &Self) -> bool {
-        self.typed.equals(other)
-    }
-}
-
-/// A [`Component`] of any adapter. The specifications passed to it must belong to that adapter.
-pub trait AnyComponent: Send + Sync {
-    /// See [`Component::plan_reload`].
-    fn plan_reload(
-        &self,
-        current: &AnySpec,
-        next: &AnySpec,
-        recreated_routes: &mut HashSet<RouteId>,
-    ) -> Reload;
-
-    /// See [`Component::prepare_reload`].
-    fn prepare_reload<'a>(
-        &'a self,
-        current: &'a AnySpec,
-        next: &'a AnySpec,
-        recreated_routes: &'a mut HashSet<RouteId>,
-        cx: ComponentContext,
-    ) -> BoxFuture<'a, Result<Option<Box<dyn PreparedReload>>, ComponentError>>;
-
-    /// See [`Component::removed`].
-    fn removed(&self, routes_moved: bool, next_routes: &[RouteId]);
-
-    /// See [`Component::local_addresses`].
-    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)>;
-
-    /// See [`Component::sessions`].
-    fn sessions(&self) -> Vec<ClientSession>;
-
-    /// See [`Component::subscriptions`].
-    fn subscriptions(&self, number: u64) -> Vec<String>;
-
-    /// See [`Component::end_session`].
-    fn end_session(&self, number: u64, purge: bool) -> bool;
-
-    /// See [`Component::is_persisting`].
-    fn is_persisting(&self) -> bool;
-
-    /// See [`Component::incidents`].
-    fn incidents(&self) -> Vec<Incident>;
-
-    /// See [`Component::messages_served`].
-    fn messages_served(&self, listener: &str) -> Option<u64>;
-
-    /// See [`Component::before_drain`].
-    fn before_drain(&self) -> BoxFuture<'_, ()>;
-
-    /// See [`Component::refresh_metrics`].
-    fn refresh_metrics(&self);
-}
-
-struct Erased<A: Adapter>(A::Component);
-
-fn typed_reload_plan<'a, A: Adapter>(
-    current: &'a AnySpec,
-    next: &'a AnySpec,
-    recreated_routes: &'a mut HashSet<RouteId>,
-) -> ReloadPlan<'a, A> {
-    let typed = |spec: &'a AnySpec| spec.downcast().expect("a component keeps its adapter");
-    ReloadPlan {
-        current: typed(current),
-        next: typed(next),
-        recreated_routes,
-    }
-}
-
-impl<A: Adapter> AnyComponent for Erased<A> {
-    fn plan_reload(
-        &self,
-        current: &AnySpec,
-        next: &AnySpec,
-        recreated_routes: &mut HashSet<RouteId>,
-    ) -> Reload {
-        self.0
-            .plan_reload(&mut typed_reload_plan(current, next, recreated_routes))
-    }
-
-    fn prepare_reload<'a>(
-        &'a self,
-        current: &'a AnySpec,
-        next: &'a AnySpec,
-        recreated_routes: &'a mut HashSet<RouteId>,
-        cx: ComponentContext,
-    ) -> BoxFuture<'a, Result<Option<Box<dyn PreparedReload>>, ComponentError>> {
-        Box::pin(async move {
-            self.0
-                .prepare_reload(&typed_reload_plan(current, next, recreated_routes), cx)
-                .await
-        })
-    }
-
-    fn removed(&self, routes_moved: bool, next_routes: &[RouteId]) {
-        self.0.removed(routes_moved, next_routes);
-    }
-
-    fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
-        self.0.local_addresses()
-    }
-
-    fn sessions(&self) -> Vec<ClientSession> {
-        self.0.sessions()
-    }
-
-    fn subscriptions(&self, number: u64) -> Vec<String> {
-        self.0.subscriptions(number)
-    }
-
-    fn end_session(&self, number: u64, purge: bool) -> bool {
-        self.0.end_session(number, purge)
-    }
-
-    fn is_persisting(&self) -> bool {
-        self.0.is_persisting()
-    }
-
-    fn incidents(&self) -> Vec<Incident> {
-        self.0.incidents()
-    }
-
-    fn messages_served(&self, listener: &str) -> Option<u64> {
-        self.0.messages_served(listener)
-    }
-
-    fn before_drain(&self) -> BoxFuture<'_, ()> {
-        self.0.before_drain()
-    }
-
-    fn refresh_metrics(&self) {
-        self.0.refresh_metrics();
-    }
-}
-
-trait DynConfig: Any + fmt::Debug + Send + Sync {
-    fn equals(&self, other: &dyn Any) -> bool;
-}
-
-impl<T: Config> DynConfig for T {
-    fn equals(&self, other: &dyn Any) -> bool {
-        other.downcast_ref() == Some(self)
-    }
-}
+impl<T: Config> DynConfig for T {}
 
 trait DynInstance: Any + fmt::Debug + Send + Sync {
     fn common(&self) -> &dyn Any;
@@ -591,61 +367,6 @@ impl<A: Adapter> DynInstance for Instance<A> {
 
     fn common_mut(&mut self) -> &mut dyn Any {
         &mut self.common
-    }
-}
-
-type Built = Result<(Arc<dyn AnyComponent>, Task), ComponentError>;
-
-trait DynSpec: Any + fmt::Debug + Send + Sync {
-    fn equals(&self, other: &AnySpec) -> bool;
-    fn route_ids(&self) -> Vec<RouteId>;
-    fn with_ends(&self, keep: &dyn Fn(&RouteId, End) -> bool) -> Arc<dyn DynSpec>;
-    fn max_memory(&self) -> u64;
-    fn probe(&self) -> BoxFuture<'_, Vec<ProbeResult>>;
-    #[cfg(feature = "cluster")]
-    fn open_log(&self, log: &LogSpec) -> Option<OpenedLog>;
-    fn build(&self, cx: ComponentContext) -> BoxFuture<'_, Built>;
-}
-
-impl<A: Adapter> DynSpec for ComponentSpec<A> {
-    fn equals(&self, other: &AnySpec) -> bool {
-        other.downcast() == Some(self)
-    }
-
-    fn route_ids(&self) -> Vec<RouteId> {
-        self.routes().cloned().collect()
-    }
-
-    fn with_ends(&self, keep: &dyn Fn(&RouteId, End) -> bool) -> Arc<dyn DynSpec> {
-        let mut spec = self.clone();
-        spec.sources
-            .retain(|source| keep(&source.spec.route.id, End::Source));
-        spec.sinks
-            .retain(|sink| keep(&sink.spec.route.id, End::Sink));
-        Arc::new(spec)
-    }
-
-    fn max_memory(&self) -> u64 {
-        A::max_memory(self)
-    }
-
-    fn probe(&self) -> BoxFuture<'_, Vec<ProbeResult>> {
-        Box::pin(A::probe(self))
-    }
-
-    #[cfg(feature = "cluster")]
-    fn open_log(&self, log: &LogSpec) -> Option<OpenedLog> {
-        A::open_log(self, log)
-    }
-
-    fn build(&self, cx: ComponentContext) -> BoxFuture<'_, Built> {
-        Box::pin(async move {
-            let (component, task) = A::build(self, cx).await?;
-            Ok((
-                Arc::new(Erased::<A>(component)) as Arc<dyn AnyComponent>,
-                task,
-            ))
-        })
     }
 }
 

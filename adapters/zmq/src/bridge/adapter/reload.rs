@@ -21,6 +21,7 @@ use std::sync::Arc;
 use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{
     Component, ComponentContext, ComponentError, Incident, PreparedReload, Reload, ReloadPlan,
+    Reloadable,
 };
 use weida_engine::config::{Bind, Limits};
 use weida_engine::{BoxFuture, RouteTableError, SourceHandle};
@@ -46,7 +47,7 @@ fn changes_socket_settings<R: SocketRole>(plan: &ReloadPlan<'_, ZmqAdapter<R>>) 
     !current.same_apart_from_routes(plan.next)
 }
 
-impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
+impl<R: SocketRole> Reloadable<ZmqAdapter<R>> for ZmqSocket {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, ZmqAdapter<R>>) -> Reload {
         if changes_socket_settings::<R>(plan) {
             return Reload::Restart;
@@ -68,11 +69,6 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         } else {
             Reload::Restart
         }
-    }
-
-    fn incidents(&self) -> Vec<Incident> {
-        let socket = self.socket_context.upgrade();
-        socket.map_or_else(Vec::new, |socket| socket.incidents())
     }
 
     async fn prepare_reload(
@@ -108,6 +104,13 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
             limits: plan.next.settings.limits.clone(),
             routes: Box::new(routes),
         })))
+    }
+}
+
+impl Component for ZmqSocket {
+    fn incidents(&self) -> Vec<Incident> {
+        let socket = self.socket_context.upgrade();
+        socket.map_or_else(Vec::new, |socket| socket.incidents())
     }
 
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {

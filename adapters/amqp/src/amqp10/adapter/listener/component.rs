@@ -7,6 +7,7 @@ use weida_engine::Component;
 use weida_engine::adapter::clients::ClientLoad;
 use weida_engine::adapter::{
     ClientSession, ComponentContext, ComponentError, Incident, PreparedReload, Reload, ReloadPlan,
+    Reloadable,
 };
 use weida_engine::config::Bind;
 use weida_net::{PreparedTls, ServerTls};
@@ -26,7 +27,7 @@ pub struct ListenerHandle {
     pub(crate) termini: Option<Arc<TerminusRegistry>>,
 }
 
-impl Component<Amqp10Listener> for ListenerHandle {
+impl Reloadable<Amqp10Listener> for ListenerHandle {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, Amqp10Listener>) -> Reload {
         let mut current = plan.current.clone();
         current.acl.clone_from(&plan.next.acl);
@@ -62,7 +63,9 @@ impl Component<Amqp10Listener> for ListenerHandle {
             access.reload(acl, &settings.limits);
         })))
     }
+}
 
+impl Component for ListenerHandle {
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
         vec![(Arc::clone(&self.name), Bind::Ip(self.address))]
     }
