@@ -12,6 +12,7 @@
 //! | `outbox`, `inbox`, `clock` | Turn messages into frames and back, without I/O |
 //! | `stream` | Reads and writes the frames of one stream |
 //! | `sender`, `receiver` | The two ends of a stream: windows, outcomes and replies |
+//! | `shares` | Counts and limits the streams of a peer or a route |
 //! | `remote`, `dialer`, `dial_error`, `history` | Keep a site connected |
 
 mod block;
@@ -31,6 +32,7 @@ mod outbox;
 pub(crate) mod receiver;
 pub(crate) mod remote;
 pub(crate) mod sender;
+pub(crate) mod shares;
 mod silence;
 #[cfg(feature = "test-util")]
 pub(crate) mod simulated_site;

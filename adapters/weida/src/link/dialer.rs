@@ -34,6 +34,7 @@ use super::frame::{Frame, Purpose};
 use super::health::ReportPacer;
 use super::history::{DialHistory, UDP_TRIAL};
 use super::remote::{Linked, Remote, RemoteShared, RemoteState};
+use super::shares::StreamCount;
 use super::silence::{SilenceDetector, Traffic};
 use super::stream::LinkStream;
 use crate::runtime::{RuntimeContext, link_timeout};
@@ -268,7 +269,7 @@ impl Dialer {
             connection,
             retiring: CancellationToken::new(),
             routes: TaskTracker::new(),
-            streams: Arc::default(),
+            streams: StreamCount::default(),
         });
         let connection = &linked.connection;
         let previous = self

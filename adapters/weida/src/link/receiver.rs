@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, SelectAll};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::PollSemaphore;
 use weida::codes;
@@ -23,6 +23,7 @@ use super::inbox::{Arrived, Inbox};
 use super::message::{self, Answer};
 use super::outbox::Outbox;
 use super::sender::MIN_WINDOW_BYTES;
+use super::shares::PeerShare;
 use super::stream::{LinkStream, StreamEnd};
 use crate::errors::{BAD_NAME, EXPIRED, rejection_code, request_code};
 
@@ -85,15 +86,6 @@ pub(crate) trait Target: Send {
     fn withdraw(&mut self) {}
 }
 
-/// A stream's part in the limits of its peer.
-#[derive(Clone)]
-pub(crate) struct PeerShare {
-    /// Each stream of the peer holds a clone.
-    pub(crate) streams: Arc<()>,
-    /// Limits the streams to one path that receive a large message at the same time.
-    pub(crate) large_messages: Arc<Semaphore>,
-}
-
 /// An event of a [`LinkReceiver`].
 pub(crate) enum ReceiverEvent {
     /// See [`Frame::HasState`].
@@ -111,7 +103,7 @@ pub(crate) struct LinkReceiver {
     pub(crate) stream: LinkStream,
     confirm: Confirm,
     inbox: Inbox,
-    streams: Arc<()>,
+    share: PeerShare,
     large_messages: PollSemaphore,
     large_permit: Option<OwnedSemaphorePermit>,
     /// The memory for large messages, from their first frame until the target has admitted them. Only
@@ -145,8 +137,8 @@ impl LinkReceiver {
             upload_retry: None,
             stream,
             confirm,
-            streams: share.streams,
-            large_messages: PollSemaphore::new(share.large_messages),
+            large_messages: PollSemaphore::new(Arc::clone(&share.large_messages)),
+            share,
             large_permit: None,
             outstanding: 0,
             unadmitted: VecDeque::new(),
@@ -251,7 +243,7 @@ impl LinkReceiver {
     }
 
     fn stream_count(&self) -> u64 {
-        Arc::strong_count(&self.streams) as u64
+        self.share.of_peer.shares() as u64
     }
 
     /// Adjusts the reservation for large messages, and returns whether the stream may be read.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedMutexGuard, Semaphore, watch};
+use tokio::sync::{OwnedMutexGuard, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -15,7 +15,7 @@ use weida_engine::adapter::RouteStats;
 use weida_engine::{Backoff, Completer, ConnectionState, Reason};
 
 use super::frame::{Frame, Purpose};
-use super::receiver::PeerShare;
+use super::shares::{PeerShare, StreamCount};
 use super::stream::{LinkStream, StreamEnd};
 use crate::errors::{ADMIT_KEY, NOT_AUTHORIZED, describe_close, remedy_for_code};
 
@@ -41,7 +41,7 @@ pub(super) struct Linked {
     /// Asks the routes to finish their streams, because a better connection is ready.
     pub(super) retiring: CancellationToken,
     pub(super) routes: TaskTracker,
-    pub(super) streams: Arc<()>,
+    pub(super) streams: StreamCount,
 }
 
 /// The state that the routes share with the [`Dialer`](super::dialer::Dialer).
@@ -52,7 +52,7 @@ pub(super) struct RemoteShared {
     pub(super) sinks: Mutex<Vec<Weak<Completer>>>,
 }
 
-type QueueLock = Arc<tokio::sync::Mutex<()>>;
+type QueueLock = Weak<tokio::sync::Mutex<()>>;
 
 /// A remote peer. It is dialed until the last route drops it.
 pub(crate) struct Remote {
@@ -129,12 +129,12 @@ impl Remote {
     pub(crate) async fn lock_queue(&self, path: &str, subscription: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut consumers = self.consumers.lock();
-            consumers.retain(|_, lock| Arc::strong_count(lock) > 1);
-            Arc::clone(
-                consumers
-                    .entry((path.to_owned(), subscription.to_owned()))
-                    .or_default(),
-            )
+            consumers.retain(|_, lock| lock.strong_count() > 0);
+            let key = (path.to_owned(), subscription.to_owned());
+            let known = consumers.entry(key).or_default();
+            let lock = known.upgrade().unwrap_or_default();
+            *known = Arc::downgrade(&lock);
+            lock
         };
         lock.lock_owned().await
     }
@@ -208,10 +208,7 @@ impl Opener {
                         Ok(stream) => {
                             self.opened_at = Some(Instant::now());
                             report(ConnectionState::Connected);
-                            let share = PeerShare {
-                                streams: Arc::clone(&linked.streams),
-                                large_messages: Arc::new(Semaphore::new(1)),
-                            };
+                            let share = PeerShare::unlimited(linked.streams.add());
                             return Some((stream, share, lease));
                         }
                         Err(end) => report(self.describe(end, purpose)),

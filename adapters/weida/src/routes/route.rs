@@ -12,6 +12,7 @@ use weida_engine::{
     Untrusted, WEIDA,
 };
 
+use crate::link::shares::{CountedStream, StreamCount};
 use crate::sites::Sites;
 
 const OUTSIDE_FILTERS: &str = "the topic does not match `from.topic`";
@@ -21,7 +22,7 @@ pub(crate) struct WeidaRoute {
     spec: Arc<RouteSpec>,
     stats: Arc<RouteStats>,
     sites: Arc<Sites>,
-    streams: Arc<()>,
+    streams: StreamCount,
     /// The handle from which the others are forked. It never carries a message.
     source: SourceHandle,
     /// Cancelled when the removed route that received at this route's path has passed on its messages.
@@ -38,7 +39,7 @@ impl WeidaRoute {
             stats: cx.routes.stats(&spec.route.id),
             spec: Arc::clone(spec),
             sites: cx.shared(),
-            streams: Arc::default(),
+            streams: StreamCount::default(),
             predecessor: OnceLock::new(),
         }))
     }
@@ -117,9 +118,9 @@ impl WeidaRoute {
             && self.spec.route.is_request == other.spec.route.is_request
     }
 
-    /// Returns a value whose reference count is the number of link streams to the route, plus 1.
-    pub(crate) fn stream_token(&self) -> Arc<()> {
-        Arc::clone(&self.streams)
+    /// Counts a link stream among those that share the route's window.
+    pub(crate) fn add_stream(&self) -> CountedStream {
+        self.streams.add()
     }
 
     pub(crate) fn source(&self) -> SourceHandle {

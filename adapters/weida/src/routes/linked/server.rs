@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{Fuse, FusedFuture};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -28,7 +28,8 @@ use super::services::{Service, Services};
 use super::target::{QueueTarget, RouteTarget};
 use crate::errors::{NOT_AUTHORIZED, PATH_NOT_SERVED};
 use crate::link::frame::{Frame, Purpose, RefusalCode};
-use crate::link::receiver::{Confirm, LinkReceiver, PeerShare, ReceiverEvent};
+use crate::link::receiver::{Confirm, LinkReceiver, ReceiverEvent};
+use crate::link::shares::{CountedStream, PeerShare, PeerStreams};
 use crate::link::stream::{LinkStream, StreamEnd};
 use crate::listener::Listener;
 use crate::listener::acl::{ListenerAcl, ListenerPeer, Principal};
@@ -40,13 +41,6 @@ use crate::sites::Sites;
 
 /// The most connections of one key. A site needs a second one while it changes its line.
 const MAX_CONNECTIONS: usize = 4;
-
-/// The most streams of one peer, and of those the most at one path.
-const MAX_STREAMS: usize = 256;
-const MAX_STREAMS_PER_PATH: usize = 32;
-
-/// The most streams of one peer and path that receive a large message at once.
-const MAX_LARGE_MESSAGES: usize = 4;
 
 /// How long a stream may take to deliver its first frame.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,21 +55,20 @@ pub(crate) struct LinkServer {
     sites: Arc<Sites>,
     stop_sources: CancellationToken,
     stop_sinks: CancellationToken,
-    peers: Mutex<HashMap<SenderKey, PeerStreams>>,
+    peers: Mutex<HashMap<SenderKey, Peer>>,
 }
 
 #[derive(Default)]
-struct PeerStreams {
-    all: Arc<()>,
-    by_path: HashMap<String, Arc<Semaphore>>,
+struct Peer {
+    streams: PeerStreams,
     /// Oldest first.
     connections: Vec<RawConnection>,
 }
 
-impl PeerStreams {
+impl Peer {
     /// Counts a stream on `connection`. The oldest connection makes room for a new one, because a
     /// site's dead connections stay until they time out.
-    fn add(&mut self, connection: RawConnection) -> Arc<()> {
+    fn add(&mut self, connection: RawConnection) -> Option<CountedStream> {
         if self
             .connections
             .iter()
@@ -89,7 +82,7 @@ impl PeerStreams {
                 .remove(0)
                 .close(codes::SHUTDOWN, "replaced");
         }
-        Arc::clone(&self.all)
+        self.streams.accept()
     }
 }
 
@@ -145,8 +138,7 @@ impl LinkServer {
                     }
                     let peer = SenderKey::new(request.meta().peer, request.connection());
                     let counted = self.peers.lock().entry(peer).or_default().add(connection);
-                    // Streams just above the limit are closed with a reason.
-                    if Arc::strong_count(&counted) <= 2 * MAX_STREAMS {
+                    if let Some(counted) = counted {
                         let server = Arc::clone(&self);
                         streams.spawn(async move {
                             server.serve(request, peer, counted).await;
@@ -160,10 +152,7 @@ impl LinkServer {
 
     fn forget_if_unused(&self, peer: SenderKey) {
         let mut peers = self.peers.lock();
-        if peers
-            .get(&peer)
-            .is_some_and(|streams| Arc::strong_count(&streams.all) == 1)
-        {
+        if peers.get(&peer).is_some_and(|peer| peer.streams.is_empty()) {
             peers.remove(&peer);
         }
     }
@@ -182,7 +171,7 @@ impl LinkServer {
         }
     }
 
-    async fn serve(&self, request: IncomingRequest, peer: SenderKey, counted: Arc<()>) {
+    async fn serve(&self, request: IncomingRequest, peer: SenderKey, counted: CountedStream) {
         let opening = async {
             let mut stream = LinkStream::serve(request).await?;
             let frame = stream.next_frame().await?;
@@ -235,23 +224,11 @@ impl LinkServer {
         &self,
         peer: SenderKey,
         path: &str,
-        streams: Arc<()>,
+        stream: CountedStream,
     ) -> Result<PeerShare, RefusalCode> {
         let mut peers = self.peers.lock();
-        let by_path = &mut peers.entry(peer).or_default().by_path;
-        by_path.retain(|_, large_messages| Arc::strong_count(large_messages) > 1);
-        let large_messages = by_path
-            .entry(path.to_owned())
-            .or_insert_with(|| Arc::new(Semaphore::new(MAX_LARGE_MESSAGES)));
-        if Arc::strong_count(&streams) > MAX_STREAMS
-            || Arc::strong_count(large_messages) > MAX_STREAMS_PER_PATH
-        {
-            return Err(codes::LIMIT_EXCEEDED);
-        }
-        Ok(PeerShare {
-            streams,
-            large_messages: Arc::clone(large_messages),
-        })
+        let streams = &mut peers.entry(peer).or_default().streams;
+        streams.open(stream, path).ok_or(codes::LIMIT_EXCEEDED)
     }
 
     async fn control(&self, mut stream: LinkStream, successor: &Notify) {

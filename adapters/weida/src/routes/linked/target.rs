@@ -16,6 +16,7 @@ use weida_engine::metrics::RefusedOp;
 use weida_engine::{Ack, AckAction, BoxFuture, Envelope, Outcome, SourceHandle};
 
 use crate::link::receiver::Target;
+use crate::link::shares::CountedStream;
 use crate::listener::acl::ListenerPeer;
 use crate::routes::headers::EnvelopeCodec;
 use crate::routes::queue::ServedQueue;
@@ -40,15 +41,14 @@ pub(in crate::routes) struct RouteTarget {
     pub(super) max_bytes: usize,
     /// The site that sends, if it has dialed a listener of this gateway.
     pub(super) sender: Option<ListenerPeer>,
-    /// Each stream to the route holds a clone.
-    streams: Arc<()>,
+    stream: CountedStream,
 }
 
 impl RouteTarget {
     pub(in crate::routes) fn new(route: Arc<WeidaRoute>) -> Self {
         Self {
             source: route.source(),
-            streams: route.stream_token(),
+            stream: route.add_stream(),
             route,
             next: None,
             retired: Vec::new(),
@@ -60,7 +60,7 @@ impl RouteTarget {
     pub(in crate::routes) fn update(&mut self, route: Arc<WeidaRoute>) {
         if !Arc::ptr_eq(&self.route, &route) {
             self.next = Some(route.source());
-            self.streams = route.stream_token();
+            self.stream = route.add_stream();
             self.route = route;
         }
     }
@@ -149,7 +149,7 @@ impl Target for RouteTarget {
     }
 
     fn window_bytes(&self) -> usize {
-        self.source.settings().window_bytes / Arc::strong_count(&self.streams)
+        self.source.settings().window_bytes / self.stream.shares()
     }
 
     fn is_suspended(&self) -> bool {
@@ -178,13 +178,13 @@ pub(super) struct QueueTarget {
     /// Whether a message for a full queue returns to its sender instead of waiting.
     pub(super) is_closing: bool,
     retry: Pin<Box<Sleep>>,
-    streams: Arc<()>,
+    stream: CountedStream,
 }
 
 impl QueueTarget {
     pub(super) fn new(served: ServedQueue, max_bytes: usize, sender: ListenerPeer) -> Self {
         Self {
-            streams: served.route.stream_token(),
+            stream: served.route.add_stream(),
             served,
             max_bytes,
             sender,
@@ -280,7 +280,7 @@ impl Target for QueueTarget {
     }
 
     fn window_bytes(&self) -> usize {
-        self.served.route.settings().window_bytes / Arc::strong_count(&self.streams)
+        self.served.route.settings().window_bytes / self.stream.shares()
     }
 }
 
