@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | `managed` | keeps one connection open |
 //! | `open` | dials the broker and performs the handshake |
-//! | `frame_sanitizer` | repairs incoming frames that `lapin` would treat as fatal |
+//! | `frame_sanitizer` | edits the incoming frames that `lapin` would mishandle |
 //! | `download` | predicts whether the broker will cut off a large message |
 //! | `heartbeat` | detects a silent broker |
 //! | `read_window` | limits the bytes of a channel's deliveries |
