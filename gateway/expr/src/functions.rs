@@ -140,6 +140,11 @@ pub(crate) fn mixed_arithmetic(operator: &str) -> Option<&'static str> {
     found.map(|(_, name, _)| *name)
 }
 
+/// Returns whether [`mixed_arithmetic`] can return this function.
+pub(crate) fn is_mixed_arithmetic(function: &str) -> bool {
+    ARITHMETIC.iter().any(|(_, name, _)| *name == function)
+}
+
 /// Applies an operator to any two numbers. The result is an integer if both are integers, except
 /// for a division with a remainder: `21 / 2` must not differ from `21.0 / 2`.
 fn arithmetic<'b, 'v, const OPERATOR: char>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {

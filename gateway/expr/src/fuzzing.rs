@@ -19,6 +19,8 @@ fn transform(expression: Expression, content_type: Option<&str>) -> Option<Pipel
 }
 
 fn run(pipeline: Option<&Pipeline>, payload: &[u8]) -> Option<Bytes> {
+    // Each pipeline must decode its own fields.
+    crate::release_document();
     let payload = Bytes::copy_from_slice(payload);
     let mut envelope = Envelope::new(Topic::new(&WEIDA, "a.b"), payload, Instant::now());
     match pipeline?.evaluate(&envelope, Some(&mut Vec::new())).ok()? {

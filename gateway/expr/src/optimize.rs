@@ -4,8 +4,20 @@
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, operators};
 
-use crate::functions::{REPEAT, SPEND};
-use crate::rewrite::{children, without_charges, wrap};
+use crate::functions::{CHARGE, REPEAT, SPEND, is_mixed_arithmetic};
+use crate::rewrite::{borrowed_variable, children, without_charges, wrap};
+
+const COMPARISONS: [&str; 6] = {
+    use operators::*;
+    [
+        EQUALS,
+        NOT_EQUALS,
+        LESS,
+        LESS_EQUALS,
+        GREATER,
+        GREATER_EQUALS,
+    ]
+};
 
 /// Replaces each `a.b` with `a["b"]`.
 ///
@@ -27,6 +39,30 @@ pub(crate) fn index_fields(tree: &mut IdedExpr) {
             target: None,
             args: vec![std::mem::take(&mut *select.operand), field],
         });
+    }
+}
+
+/// Removes the charge for reading a loop's `element` in an operation such as `x.temp > 30`.
+///
+/// Its result is a number or a boolean, and it costs no more than the copy of the element that the
+/// loop has made anyway. The loop still pays for the operation itself.
+pub(crate) fn waive_charges(tree: &mut IdedExpr, element: Option<&str>) {
+    if let Expr::Comprehension(node) = &mut tree.expr {
+        waive_charges(&mut node.iter_range, element);
+        waive_charges(&mut node.loop_step, Some(&node.iter_var));
+        return;
+    }
+    if let Expr::Call(call) = &mut tree.expr
+        && (COMPARISONS.contains(&&*call.func_name) || is_mixed_arithmetic(&call.func_name))
+        && let [left, right] = &mut *call.args
+        && let Expr::Literal(LiteralValue::Int(_) | LiteralValue::Double(_)) = right.expr
+        && let Some([read, _]) = arguments(left, CHARGE)
+        && element.is_some_and(|element| borrowed_variable(read) == Some(element))
+    {
+        *left = read.clone();
+    }
+    for child in children(&mut tree.expr) {
+        waive_charges(child, element);
     }
 }
 

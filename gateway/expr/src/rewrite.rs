@@ -369,7 +369,7 @@ pub(crate) fn selected_from(expr: &Expr) -> Option<&IdedExpr> {
 
 /// Returns the variable of an expression such as `a.b[c]`, which the interpreter evaluates without
 /// copying.
-fn borrowed_variable(mut tree: &IdedExpr) -> Option<&str> {
+pub(crate) fn borrowed_variable(mut tree: &IdedExpr) -> Option<&str> {
     loop {
         tree = match &tree.expr {
             Expr::Ident(name) => return Some(name),

@@ -186,8 +186,11 @@ fn count_values(value: &dyn Val) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::Instant;
+    use weida_engine::{Envelope, Topic, WEIDA};
+
     use super::*;
-    use crate::{Expression, MAX_VALUES, document};
+    use crate::{Expression, Expressions, MAX_VALUES, Pipeline, document};
 
     fn reader(expression: &str) -> Arc<PayloadReader> {
         PayloadReader::new(&Expression::compile(expression).unwrap().0.reads, None).unwrap()
@@ -217,6 +220,22 @@ mod tests {
         assert_eq!(decodings(&readers, r#"{"a": 1, "b": true}"#), 1);
         assert_eq!(decodings(&readers, r#"{"a": 2, "b": true}"#), 1);
         assert_eq!(kept().unwrap(), r#"{"a":2,"b":true}"#);
+    }
+
+    #[test]
+    fn pipeline_leaves_its_document_and_does_not_hold_the_message() {
+        let expressions = Expressions {
+            when: Expression::compile("json.a == 1").ok(),
+            ..Expressions::default()
+        };
+        let pipeline = Pipeline::new(expressions, None, usize::MAX).unwrap();
+        for (payload, is_selected) in [(r#"{"a": 1}"#, true), (r#"{"a": 2}"#, false)] {
+            let bytes = payload.to_owned().into();
+            let envelope = Envelope::new(Topic::new(&WEIDA, "a"), bytes, Instant::now());
+            assert_eq!(pipeline.selects(&envelope).unwrap(), is_selected);
+            assert!(envelope.payload.is_unique());
+            assert_eq!(decodings(&[reader("json.a")], payload), 0);
+        }
     }
 
     #[test]

@@ -89,6 +89,7 @@ fn filter_and_map_run_as_one_loop_with_the_results_and_errors_of_two() {
     let text = "json.filter(r, r.t > 1).map(r, r.n + '!')";
     let optimized = format!("{:?}", compile(text).0.optimized);
     assert_eq!(optimized.matches("Comprehension(").count(), 1);
+    assert_eq!(optimized.matches("@charge").count(), 1, "only `r.n`");
     // The loops stay apart if their variables differ.
     let apart = "json.filter(r, r.t > 1).map(s, s.n + '!')";
     for payload in [
@@ -741,6 +742,10 @@ fn step_limit_stops_products_and_doubling() {
     assert_eq!(eval("size(json.l.map(v, v + 1))", &payload), "10000");
     for text in [
         "json.l.map(v, json.s)".to_owned(),
+        "json.l.exists(v, json.s > 1)".to_owned(),
+        "[json.s].exists(s, json.l.exists(v, s > 1))".to_owned(),
+        "json.l.exists(a, [json.s].exists(s, s > 1))".to_owned(),
+        "json.l.exists(a, json.l.exists(b, b > 1))".to_owned(),
         "json.l.filter(v, true).map(v, json.s)".to_owned(),
         "json.l.exists(v, v in json.l && false)".to_owned(),
         "json.l.exists(a, json.l.exists(b, a != b))".to_owned(),
