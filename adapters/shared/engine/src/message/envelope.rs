@@ -167,13 +167,22 @@ impl Envelope {
     #[must_use]
     #[inline]
     pub fn deadline(&self) -> Option<Instant> {
-        self.expires_at.into_iter().chain(self.deliver_by).min()
+        earliest(self.expires_at, self.deliver_by)
     }
 
     /// Returns whether the message has expired at `now`.
     #[must_use]
     pub fn is_expired(&self, now: Instant) -> bool {
         self.expires_at.is_some_and(|at| at <= now)
+    }
+}
+
+/// Returns the earlier of two optional times.
+#[inline]
+pub(crate) fn earliest(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(first.min(second)),
+        (only, None) | (None, only) => only,
     }
 }
 

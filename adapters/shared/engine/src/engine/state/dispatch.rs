@@ -14,6 +14,7 @@ use crate::engine::call_limit::{CallRoom, KeyStanding};
 use crate::engine::dedup::{DedupCache, DedupId};
 use crate::engine::settings::Lifetime;
 use crate::engine::sink::{Delivery, DeliveryId};
+use crate::message::envelope::earliest;
 use crate::message::outcome::Outcome;
 
 /// The queued message that is next in line.
@@ -293,12 +294,8 @@ impl RouteCore {
         let mut envelope = Arc::clone(&entry.envelope);
         // Only the sink's copy gets this, because the route may still write its own to the spool.
         if matches!(self.settings.lifetime, Lifetime::Timeout(_)) && !entry.is_request() {
-            let earliest = envelope
-                .deliver_by
-                .into_iter()
-                .chain(entry.timeout.end())
-                .min();
-            Arc::make_mut(&mut envelope).deliver_by = earliest;
+            let deliver_by = earliest(envelope.deliver_by, entry.timeout.end());
+            Arc::make_mut(&mut envelope).deliver_by = deliver_by;
         }
         // The sink does not know the route's own keys.
         let prior = self.settings.honour(envelope.prior_guarantee);
@@ -317,7 +314,7 @@ impl RouteCore {
         // does not run calls that have been given up.
         if let Some(timeout) = self.settings.reply_timeout {
             let reply_by = self.replies.start(id, timeout, standing, now);
-            deadline = Some(deadline.map_or(reply_by, |at| at.min(reply_by)));
+            deadline = earliest(deadline, Some(reply_by));
         }
         Delivery {
             id,

@@ -15,7 +15,7 @@ use crate::engine::ack::AckTag;
 use crate::engine::dedup::DedupId;
 use crate::engine::guarantee::Guarantee;
 use crate::engine::{Span, SpanEvent};
-use crate::message::envelope::Envelope;
+use crate::message::envelope::{Envelope, earliest};
 
 /// The turn and the sequence number of a message. The lowest is sent first.
 pub(super) type Rank = (u64, u64);
@@ -91,8 +91,7 @@ impl Entry {
     }
 
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let timeout = self.timeout.end();
-        timeout.into_iter().chain(self.envelope.deadline()).min()
+        earliest(self.timeout.end(), self.envelope.deadline())
     }
 
     pub(super) const fn rank(&self) -> Rank {

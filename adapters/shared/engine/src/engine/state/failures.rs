@@ -43,6 +43,7 @@ struct StepResults {
 #[derive(Debug)]
 struct Bucket {
     start: Instant,
+    end: Instant,
     passed: u64,
     failed: u64,
 }
@@ -71,11 +72,12 @@ impl FailureRates {
 impl StepResults {
     #[inline]
     fn bucket(&mut self, now: Instant) -> &mut Bucket {
-        let is_over = |bucket: &Bucket| bucket.start + BUCKET_TIME <= now;
+        let is_over = |bucket: &Bucket| bucket.end <= now;
         if self.buckets.back().is_none_or(is_over) {
             self.buckets.retain(|bucket| now < bucket.start + PERIOD);
             self.buckets.push_back(Bucket {
                 start: now,
+                end: now + BUCKET_TIME,
                 passed: 0,
                 failed: 0,
             });

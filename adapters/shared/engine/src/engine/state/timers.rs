@@ -8,6 +8,7 @@ use super::history::Doubt;
 use super::{Entry, RouteCore, State};
 use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::{Lifetime, RouteSettings};
+use crate::message::envelope::earliest;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::remedy::RAISE_TIMEOUT;
 
@@ -42,13 +43,20 @@ impl RouteClock {
 
 impl Entry {
     fn is_expired(&self, settings: &RouteSettings, clock: &RouteClock, now: Instant) -> bool {
+        if self.state != State::Queued {
+            return false;
+        }
+        if self.deadline().is_some_and(|at| at <= now) {
+            return true;
+        }
+        let is_timed_out = |timeout| clock.elapsed - self.clock >= timeout;
+        if !settings.timeout.is_some_and(is_timed_out) {
+            return false;
+        }
         // Without the key, the timeout comes from writers that accept losses.
         let has_timeout = matches!(settings.lifetime, Lifetime::Timeout(_))
             || !settings.is_protected(&self.envelope);
-        let is_timed_out = |timeout| has_timeout && clock.elapsed - self.clock >= timeout;
-        self.state == State::Queued
-            && (self.deadline().is_some_and(|at| at <= now)
-                || (self.may_be_removed() && settings.timeout.is_some_and(is_timed_out)))
+        has_timeout && self.may_be_removed()
     }
 }
 
@@ -64,7 +72,7 @@ impl RouteCore {
             self.calls.poll_timeout(),
             self.dead_letters.poll_timeout(),
         ];
-        timers.into_iter().flatten().min()
+        timers.into_iter().fold(None, earliest)
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
