@@ -114,8 +114,12 @@ impl WeidaRoute {
     /// Returns whether both are configurations of the same running route, and agree on whether it
     /// takes requests.
     pub(crate) fn has_engine_of(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.stats, &other.stats)
-            && self.spec.route.is_request == other.spec.route.is_request
+        self.engine_key() == other.engine_key()
+    }
+
+    /// Returns a value that is the same for the routes that [have one engine](Self::has_engine_of).
+    pub(crate) fn engine_key(&self) -> (usize, bool) {
+        (Arc::as_ptr(&self.stats).addr(), self.spec.route.is_request)
     }
 
     /// Counts a link stream among those that share the route's window.

@@ -1,6 +1,7 @@
 //! The feeds of one writer. The work for a message does not depend on the readers that it does not
 //! match: an index finds the others, and only a feed that was pushed to or woken is polled.
 
+use std::collections::HashMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -75,10 +76,11 @@ impl Feeds {
         for feed in &mut self.feeds {
             feed.is_removed = true;
         }
+        let engines = self.feeds.iter().map(|feed| feed.reader.route.engine_key());
+        let positions: HashMap<_, usize> = engines.zip(0..).collect();
         for reader in readers {
-            let mut feeds = self.feeds.iter_mut();
-            match feeds.find(|feed| feed.reader.route.has_engine_of(&reader.route)) {
-                Some(feed) => feed.update(reader, writer),
+            match positions.get(&reader.route.engine_key()) {
+                Some(index) => self.feeds[*index].update(reader, writer),
                 None => self.feeds.push(Feed::new(reader, writer)),
             }
         }

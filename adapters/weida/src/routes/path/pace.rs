@@ -23,9 +23,15 @@ pub(super) struct Pace<'a> {
 }
 
 impl Pace<'_> {
-    /// Returns whether a reader or a peer could go on while the writer waits for `feeds[index]`.
-    fn holds_up_others(self, feeds: &[Feed], index: usize) -> bool {
-        let mut others = feeds.iter().enumerate();
+    /// Returns whether a reader or a peer could go on while the writer waits for `feeds[index]`. Only
+    /// the feeds at `candidates` count.
+    fn holds_up_others(
+        self,
+        feeds: &[Feed],
+        index: usize,
+        candidates: impl Iterator<Item = usize>,
+    ) -> bool {
+        let mut others = candidates.map(|other| (other, &feeds[other]));
         // Peers now push into this reader, and wait until their former route is empty.
         let is_successor =
             self.writer.is_peer_writer() && feeds[index].reader.route.predecessor().is_some();
@@ -36,9 +42,12 @@ impl Pace<'_> {
 
     /// Tells each reader whether to spool.
     pub(super) fn apply(self, feeds: &mut [Feed]) {
+        // Of two readers that could go on, one is another reader for each feed.
+        let going = (0..feeds.len()).filter(|index| feeds[*index].could_go_on());
+        let going = Vec::from_iter(going.take(2));
         for index in 0..feeds.len() {
             if !feeds[index].is_removed {
-                let holds_up_others = self.holds_up_others(feeds, index);
+                let holds_up_others = self.holds_up_others(feeds, index, going.iter().copied());
                 feeds[index].set_pace(self.writer, holds_up_others);
             }
         }
@@ -67,7 +76,7 @@ impl Pace<'_> {
             if feed.backlog == Backlog::HasRoom || (is_kept && !feed.is_lossy()) {
                 return false;
             }
-            let is_alone = !self.holds_up_others(feeds, index);
+            let is_alone = !self.holds_up_others(feeds, index, 0..feeds.len());
             match feed.backlog {
                 _ if feed.keeps_all() && !feed.is_lossy() => true,
                 _ if feed.keeps_while_room == Some(Patience::Unlimited) => true,
