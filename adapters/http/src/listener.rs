@@ -1,7 +1,7 @@
 //! Accepts HTTP clients, and turns their requests into messages.
 //!
 //! ```text
-//! server (accept) -> connection (TLS, hyper) -> login -> handler (ACL, body) -> routes::source
+//! accept (entrance, hyper) -> login -> handler (ACL, body) -> routes::source
 //! ```
 
 pub(crate) mod accept;
@@ -10,3 +10,4 @@ mod handler;
 pub(crate) mod login;
 mod memory;
 pub(crate) mod server;
+mod session;

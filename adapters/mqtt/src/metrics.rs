@@ -104,52 +104,6 @@ macro_rules! labels {
 }
 
 labels! {
-    /// A client operation that can be rejected.
-    Operation {
-        /// CONNECT.
-        Connect = "connect",
-        /// PUBLISH.
-        Publish = "publish",
-        /// One filter of a SUBSCRIBE.
-        Subscribe = "subscribe",
-    }
-}
-
-labels! {
-    /// The cause of a rejection.
-    RejectionCause {
-        /// Wrong or missing credentials.
-        NotAuthenticated = "not_authenticated",
-        /// No ACL rule allows the operation.
-        NotAuthorized = "not_authorized",
-        /// An invalid topic, filter or client ID.
-        BadName = "bad_name",
-        /// A name longer than allowed.
-        NameTooLong = "name_too_long",
-        /// A packet or payload larger than allowed.
-        TooLarge = "too_large",
-        /// The user properties exceed the header size limit.
-        MetaTooLarge = "meta_too_large",
-        /// A configured limit is reached.
-        Limit = "limit",
-        /// A rate limit is exceeded.
-        RateLimited = "rate_limited",
-        /// The client ID belongs to another principal.
-        ClientIdInUse = "label_in_use",
-        /// The address is banned.
-        Banned = "banned",
-        /// The gateway is shutting down.
-        Draining = "draining",
-        /// The feature is not supported by the gateway or by this protocol version.
-        Unsupported = "unsupported",
-        /// The data is not valid MQTT.
-        Malformed = "malformed",
-        /// An internal error.
-        Internal = "internal",
-    }
-}
-
-labels! {
     /// The reason for which a connection ended.
     CloseCause {
         /// The client sent a normal DISCONNECT.

@@ -642,10 +642,9 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
         let message = "memory is low; new sessions are rejected and routes buffer less";
         current.push(alarm(AlarmCode::MemoryHigh, "process", message.to_owned()));
     }
-    for listener in state
-        .rejection_log()
-        .recent_listeners(RefusedCause::Banned.as_str(), now)
-    {
+    // A connection is `rate_limited` only during a lockout.
+    let causes = [RefusedCause::Banned, RefusedCause::RateLimited];
+    for listener in state.rejection_log().recent_listeners(&causes, now) {
         let message = "clients are rejected after repeated failed logins, or by a ban";
         current.push(alarm(
             AlarmCode::ClientsBanned,

@@ -10,6 +10,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::Rejection;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 
 /// Maximum number of entries.
 const MAX_ENTRIES: usize = 10_000;
@@ -121,15 +122,18 @@ impl RejectionLog {
         Some(entry)
     }
 
-    /// Returns the listeners that rejected an operation with this cause in the last minute.
+    /// Returns the listeners that refused a connection with one of these causes in the last minute.
     #[must_use]
-    pub fn recent_listeners(&self, cause: &str, now: Instant) -> Vec<String> {
+    pub fn recent_listeners(&self, causes: &[RefusedCause], now: Instant) -> Vec<String> {
         let ring = self.0.lock();
         let is_new =
             |entry: &&RejectionEntry| entry.since.is_some_and(|since| now < since + MERGE_WINDOW);
         let listeners = ring.by_listener.iter().filter(|(_, entries)| {
             let mut recent = entries.iter().rev().take_while(is_new);
-            recent.any(|entry| entry.cause == cause)
+            recent.any(|entry| {
+                entry.op == RefusedOp::Connect.as_str()
+                    && causes.iter().any(|cause| entry.cause == cause.as_str())
+            })
         });
         listeners.map(|(name, _)| name.to_string()).collect()
     }

@@ -10,18 +10,6 @@ use weida_engine::metrics::{
 
 use crate::metrics;
 
-/// The operations that a listener can reject.
-const REFUSED_OPS: [RefusedOp; 3] = [RefusedOp::Connect, RefusedOp::Publish, RefusedOp::Subscribe];
-/// The causes for which a listener rejects an operation.
-const REFUSED_CAUSES: [RefusedCause; 6] = [
-    RefusedCause::NotAuthenticated,
-    RefusedCause::NotAuthorized,
-    RefusedCause::Limit,
-    RefusedCause::Unsupported,
-    RefusedCause::Malformed,
-    RefusedCause::Banned,
-];
-
 /// The reason why a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CloseReason {
@@ -100,8 +88,8 @@ impl ListenerMetrics {
     pub(super) fn new(listener: &str, scope: &MetricsScope) -> Self {
         let scope = scope.with_label("listener", listener);
         let mut refused = HashMap::new();
-        for op in REFUSED_OPS {
-            for cause in REFUSED_CAUSES {
+        for &op in RefusedOp::ALL {
+            for &cause in RefusedCause::ALL {
                 let scope = scope.with_labels(&[("op", op.as_str()), ("cause", cause.as_str())]);
                 refused.insert((op, cause), scope.counter(&general::LISTENER_REFUSED));
             }
@@ -129,17 +117,14 @@ impl ListenerMetrics {
         }
     }
 
-    /// Returns the counter of rejections for an operation and a cause, or `None` if the listener
-    /// never rejects for that cause.
+    /// Returns the counter of rejections for an operation and a cause.
     #[must_use]
-    pub fn refused(&self, op: RefusedOp, cause: RefusedCause) -> Option<&Counter> {
-        self.refused.get(&(op, cause))
+    pub fn refused(&self, op: RefusedOp, cause: RefusedCause) -> &Counter {
+        &self.refused[&(op, cause)]
     }
 
     pub(crate) fn count_rejection(&self, op: RefusedOp, cause: RefusedCause) {
-        if let Some(counter) = self.refused(op, cause) {
-            counter.inc();
-        }
+        self.refused(op, cause).inc();
     }
 
     /// Returns the counter of connections that ended for `reason`.

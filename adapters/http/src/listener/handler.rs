@@ -25,9 +25,9 @@ use weida_net::TlsClient;
 use weida_net::http::BodyError;
 
 use super::connection::{Connection, IDLE_TIMEOUT};
-use super::login::Session;
 use super::memory::BodyMemory;
 use super::server::Settings;
+use super::session::Session;
 use crate::codec::compression::{Coding, Decoder, ENCODED_BODY_FIELDS, UnsupportedCoding};
 use crate::routes::headers::{self, TRACEPARENT, TRACESTATE};
 use crate::routes::source::response::{self, Response};

@@ -3,29 +3,24 @@
 //! A connection keeps its login while its requests have the same `Authorization` field, so that a
 //! password is checked once. A revocation closes the connection.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use data_encoding::BASE64;
 use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use tracing::debug;
 use weida_engine::access::acl::{AclClient, Permissions};
-use weida_engine::access::auth::{
-    ClientInfo, Identity, Login, LoginError, Registration, Revocation,
-};
-use weida_engine::adapter::clients::{
-    Activity, Client, ClientLoad, ClientRegistration, Sent, SentCounter,
-};
+use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError};
+use weida_engine::adapter::clients::{Activity, SentCounter};
 use weida_engine::config::AuthMethod;
-use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{Principal, Reason, Rejection, SessionRef, remedy};
+use weida_engine::metrics::RefusedCause;
+use weida_engine::{Principal, Reason, SessionRef, remedy};
+use weida_net::accept::{ConnectRefusal, Entrance as _, RefusedClient};
 
 use super::connection::Connection;
-use super::server::{SessionSlot, Settings};
+use super::server::Settings;
+use super::session::{HttpClient, Session, SessionGuards};
 use crate::routes::source::response::{self, Response};
-use crate::routes::topic::Filter;
 
 const NO_CREDENTIALS: Reason =
     Reason::advised("the request has no credentials", remedy::ACCEPT_CREDENTIALS);
@@ -46,74 +41,35 @@ pub(crate) fn parse_credentials(field: &HeaderValue) -> Option<(String, Vec<u8>)
     Some((user.to_owned(), decoded[colon + 1..].to_vec()))
 }
 
-/// A client that has logged in and may publish somewhere.
-#[derive(Debug)]
-pub(super) struct Session {
-    pub(super) permissions: Permissions<Filter>,
-    pub(super) client: Arc<HttpClient>,
-    pub(super) slot: SessionSlot,
-    /// The field and the configuration that the login is valid for.
-    authorization: Option<Box<[u8]>>,
-    settings: Weak<Settings>,
-    _guards: SessionGuards,
-}
-
-struct SessionGuards {
-    _revocation: Registration,
-    _listing: ClientRegistration,
-}
-
-impl std::fmt::Debug for SessionGuards {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SessionGuards").finish_non_exhaustive()
-    }
-}
-
-/// A session as the admin API sees it.
-#[derive(Debug)]
-pub(super) struct HttpClient {
-    pub(super) reference: Arc<SessionRef>,
-    activity: Activity,
-    pub(super) sent: SentCounter,
-    revoked: CancellationToken,
-}
-
-impl Client for HttpClient {
-    fn session_ref(&self) -> &SessionRef {
-        &self.reference
-    }
-
-    fn activity(&self) -> &Activity {
-        &self.activity
-    }
-
-    fn sent(&self) -> Sent {
-        self.sent.get()
-    }
-
-    fn load(&self) -> ClientLoad {
-        ClientLoad::default()
-    }
-
-    fn disconnect(&self) {
-        self.revoked.cancel();
-    }
-}
-
 /// The reason why a request has no session.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[derive(Debug, Clone, Copy)]
 enum LoginFailure {
-    #[error(transparent)]
-    Login(#[from] LoginError),
-    #[error(transparent)]
-    Revoked(#[from] Revocation),
+    Login(LoginError),
     /// Many clients send their credentials only after a 401 response.
-    #[error("the request has no credentials")]
     NoCredentials,
-    #[error("no ACL rule allows this client to publish")]
+    /// No ACL rule allows the client to publish.
     NoPermission,
-    #[error("the listener has too many connections")]
+    /// The listener or the login has too many connections.
     Full,
+}
+
+impl From<LoginError> for LoginFailure {
+    fn from(error: LoginError) -> Self {
+        Self::Login(error)
+    }
+}
+
+impl From<LoginFailure> for ConnectRefusal {
+    fn from(failure: LoginFailure) -> Self {
+        match failure {
+            LoginFailure::Login(error) => error.into(),
+            LoginFailure::NoCredentials => {
+                Self::new(RefusedCause::NotAuthenticated, NO_CREDENTIALS)
+            }
+            LoginFailure::NoPermission => RefusedCause::NotAuthorized.into(),
+            LoginFailure::Full => RefusedCause::Limit.into(),
+        }
+    }
 }
 
 impl Connection {
@@ -181,8 +137,8 @@ impl Connection {
                     user,
                     password,
                 };
-                let login = self.listener.process.security.login(&login);
-                return Ok(self.permit.check(login, self.socket.input_closed()).await?);
+                let closed = self.socket.input_closed();
+                return Ok(self.listener.log_in(&self.permit, &login, closed).await?);
             }
             if *method == AuthMethod::ClientCert
                 && let Some(certificate) = self.tls.as_ref().and_then(|tls| tls.certificate())
@@ -208,7 +164,8 @@ impl Connection {
         let revocation = listener
             .process
             .security
-            .register(identity, self.client_info(), close)?;
+            .register(identity, self.client_info(), close)
+            .map_err(LoginError::from)?;
         let client = AclClient {
             listener: &listener.name,
             identity,
@@ -264,48 +221,34 @@ impl Connection {
         user: Option<&str>,
         principal: Option<&Principal>,
     ) -> Box<Response> {
-        use LoginFailure::{Full, Login, NoCredentials, NoPermission, Revoked};
-        let (status, cause, text) = match failure {
-            Login(LoginError::Banned) | Revoked(Revocation::Banned) => (
-                StatusCode::FORBIDDEN,
-                RefusedCause::Banned,
-                "this client is banned",
-            ),
-            NoCredentials | Login(LoginError::Denied(_)) | Revoked(_) => (
+        use LoginFailure::{Full, Login, NoCredentials, NoPermission};
+        let (status, text) = match failure {
+            Login(LoginError::Banned) => (StatusCode::FORBIDDEN, "this client is banned"),
+            NoCredentials | Login(LoginError::Denied(_)) => (
                 StatusCode::UNAUTHORIZED,
-                RefusedCause::NotAuthenticated,
                 "the credentials are missing or not valid",
             ),
             Login(LoginError::Throttled) => (
                 StatusCode::TOO_MANY_REQUESTS,
-                RefusedCause::RateLimited,
                 "too many failed logins; try again later",
             ),
             NoPermission => (
                 StatusCode::FORBIDDEN,
-                RefusedCause::NotAuthorized,
                 "no ACL rule allows this client to publish",
             ),
             Login(LoginError::Unavailable(_)) | Full => (
                 StatusCode::SERVICE_UNAVAILABLE,
-                RefusedCause::Limit,
                 "the listener cannot accept this client now; try again",
             ),
         };
-        let listener = &self.listener;
-        debug!(listener = %listener.name, address = %self.address, %failure, "login failed");
-        listener.record_rejection(&Rejection {
-            principal: principal.map(Principal::to_string),
-            user: user.filter(|user| !user.is_empty()).map(str::to_owned),
-            address: Some(self.address.to_string()),
+        let client = RefusedClient {
+            principal,
+            user: user.filter(|user| !user.is_empty()),
+            tls: self.tls.as_ref(),
             response: Some(status.to_string()),
-            reason: match failure {
-                Login(error) => Some(error.to_reason()),
-                NoCredentials => Some(NO_CREDENTIALS),
-                Revoked(_) | NoPermission | Full => None,
-            },
-            ..Rejection::new(&listener.name, RefusedOp::Connect, cause.as_str())
-        });
+            ..RefusedClient::at(self.address)
+        };
+        self.listener.refuse(failure, client);
         let mut response = response::closing(response::text(status, text));
         if status == StatusCode::UNAUTHORIZED {
             let methods = settings.config.auth.iter();

@@ -1,18 +1,19 @@
 //! The state of a listener.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use weida_engine::access::account::{Account, Charge, Resource};
+use weida_engine::access::account::{Account, Charge};
 use weida_engine::access::acl::ParsedAclRule;
-use weida_engine::access::auth::{Admission, DEFAULT_MAX_SESSIONS, LimitReached};
+use weida_engine::access::auth::{Admission, DEFAULT_MAX_SESSIONS, Security};
 use weida_engine::adapter::{Adapter, ComponentError, ComponentSpec, Process};
 use weida_engine::config::{Count, Limits, ListenerConfig, Size, Time};
-use weida_engine::metrics::{self, Counter, Gauge, MetricsScope, RefusedOp};
+use weida_engine::metrics::{self, Counter, Gauge, MetricsScope, RefusedCause};
 use weida_engine::{ComponentContext, Principal, Rejection, RouteTable};
 use weida_net::ServerTls;
-use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
+use weida_net::accept::{Entrance, SessionCounter, SessionPermit};
 
 use crate::config::listener::{ListenerOptions, SourceConfig};
 use crate::routes::source::RouteSource;
@@ -191,21 +192,9 @@ impl ListenerState {
         let settings = self.settings();
         let account = self.process.security.accounts().get(principal);
         let memory = account.charge_connection(SESSION_BYTES)?;
-        let limits = SessionLimits::new(
-            max_sessions(&settings.config),
-            self.admission.max_per_principal(),
-            &settings.config.auth,
-        );
-        let permit = self
-            .sessions
-            .acquire(principal, limits)
-            .inspect_err(|limit| {
-                self.admission.record_refusal(*limit);
-                if *limit == LimitReached::Principal {
-                    account.record_refusal(Resource::Sessions);
-                }
-            })
-            .ok()?;
+        let total = max_sessions(&settings.config);
+        let methods = &settings.config.auth;
+        let permit = self.sessions.open(self, total, methods, principal)?;
         self.session_gauge.inc();
         Some(SessionSlot {
             gauge: self.session_gauge.clone(),
@@ -218,16 +207,37 @@ impl ListenerState {
         self.responses[usize::from(status.as_u16() / 100).clamp(3, 5) - 3].inc();
     }
 
-    pub(crate) fn count_rejection(&self, op: RefusedOp, cause: &str) {
-        let scope = self
-            .scope
-            .with_labels(&[("op", op.as_str()), ("cause", cause)]);
-        scope.counter(&metrics::LISTENER_REFUSED).inc();
-    }
-
     /// Counts a rejection, and shows it in the admin API.
     pub(crate) fn record_rejection(&self, rejection: &Rejection) {
-        self.count_rejection(rejection.op, rejection.cause);
+        let labels = [("op", rejection.op.as_str()), ("cause", rejection.cause)];
+        let scope = self.scope.with_labels(&labels);
+        scope.counter(&metrics::LISTENER_REFUSED).inc();
         self.settings().table.record_rejection(rejection);
+    }
+}
+
+impl Entrance for ListenerState {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn admission(&self) -> &Arc<Admission> {
+        &self.admission
+    }
+
+    fn security(&self) -> &Security {
+        &self.process.security
+    }
+
+    fn record_refusal(&self, _: RefusedCause, rejection: &Rejection) {
+        self.record_rejection(rejection);
+    }
+
+    fn is_proxy(&self, peer: IpAddr) -> bool {
+        self.settings().options.proxy_protocol.contains(peer)
+    }
+
+    fn tls(&self) -> Option<&ServerTls> {
+        self.tls.as_ref()
     }
 }

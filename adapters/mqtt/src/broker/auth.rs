@@ -9,7 +9,7 @@ pub(crate) mod scram;
 
 use std::sync::Arc;
 
-use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError, Security};
+use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError};
 use weida_engine::{Principal, SessionRef};
 
 pub(crate) use client_addr::ClientAddr;
@@ -77,12 +77,20 @@ pub(crate) fn login<'a>(
     }
 }
 
-/// Authenticates with the first method for which the client has credentials.
-pub(crate) async fn authenticate(
-    security: &Security,
-    listener: &Listener,
-    credentials: Credentials<'_>,
-) -> Result<Identity, LoginError> {
+/// The credential with which a client logs in.
+#[derive(Debug)]
+pub(crate) enum Proof<'a> {
+    /// The transport has named the client, or it is anonymous.
+    Identity(Identity),
+    /// A password or token that has yet to be checked.
+    Password(Login<'a>),
+}
+
+/// Chooses the first method for which the client has credentials.
+pub(crate) fn choose_proof<'a>(
+    listener: &'a Listener,
+    credentials: Credentials<'a>,
+) -> Result<Proof<'a>, LoginError> {
     let mut lacks_password = false;
     for method in &listener.common.auth {
         match method {
@@ -90,13 +98,13 @@ pub(crate) async fn authenticate(
                 if let ClientAddr::Local { uid } = credentials.from {
                     // A UID must not expand `{user}`, or it could impersonate a user with that
                     // name.
-                    return Ok(Identity::new(Principal::uid(uid)));
+                    return Ok(Proof::Identity(Identity::new(Principal::uid(uid))));
                 }
             }
             AuthMethod::ClientCert => {
                 // The User Name is ignored. Firmware for cloud hubs sends one that is not a login.
                 if let Some(certificate) = credentials.certificate {
-                    return Ok(certificate.identity());
+                    return Ok(Proof::Identity(certificate.identity()));
                 }
             }
             AuthMethod::Password | AuthMethod::Jwt | AuthMethod::Http => {
@@ -112,13 +120,12 @@ pub(crate) async fn authenticate(
                     return Err(LoginError::Denied("the user name is too long"));
                 }
                 let client = client_info(listener, credentials.from, credentials.client_id);
-                // Boxed, so that clients without a password do not allocate its state.
-                return Box::pin(security.login(&login(listener, client, user, password))).await;
+                return Ok(Proof::Password(login(listener, client, user, password)));
             }
             // SCRAM clients name the method in CONNECT and are handled elsewhere.
             AuthMethod::Scram => {}
             AuthMethod::Anonymous if lacks_password => {}
-            AuthMethod::Anonymous => return Ok(Identity::anonymous()),
+            AuthMethod::Anonymous => return Ok(Proof::Identity(Identity::anonymous())),
         }
     }
     Err(LoginError::Denied(if lacks_password {

@@ -7,11 +7,12 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use weida_engine::GatewayId;
+use weida_engine::metrics::RefusedCause;
 use weida_engine::sink::{PendingReplies, PendingReply, RequestId};
 
 use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::{Publish, ReasonCode, TopicName};
-use crate::metrics::{Counter, RejectionCause};
+use crate::metrics::Counter;
 
 /// The pending requests of one listener group. Each route limits the number of its own requests.
 #[derive(Debug)]
@@ -73,7 +74,7 @@ impl GroupRequests {
     ) -> Result<PendingReply<ExpectedReply>, PublishVerdict> {
         let denied = PublishVerdict::Refused(PublishRejection {
             keeps_connection: true,
-            ..PublishRejection::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
+            ..PublishRejection::new(ReasonCode::NotAuthorized, RefusedCause::NotAuthorized)
         });
         let topic = publish.topic.as_str();
         let Some(token) = topic.strip_prefix(&*self.prefix) else {

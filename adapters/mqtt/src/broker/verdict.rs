@@ -1,7 +1,8 @@
 //! The result of a client's publish, which selects its acknowledgement.
 
+use weida_engine::metrics::RefusedCause;
+
 use crate::codec::ReasonCode;
-use crate::metrics::RejectionCause;
 
 /// The result of a QoS 1 or 2 publish. When several results are combined, the greatest applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +21,7 @@ pub(crate) enum PublishVerdict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PublishRejection {
     pub(crate) code: ReasonCode,
-    pub(crate) cause: RejectionCause,
+    pub(crate) cause: RefusedCause,
     /// Reason String for the client. It is a constant and never contains client input.
     pub(crate) reason: Option<&'static str>,
     /// Whether an MQTT 3.1.1 client stays connected and is acknowledged, whatever `v3_deny_action`
@@ -29,7 +30,7 @@ pub(crate) struct PublishRejection {
 }
 
 impl PublishRejection {
-    pub(crate) const fn new(code: ReasonCode, cause: RejectionCause) -> Self {
+    pub(crate) const fn new(code: ReasonCode, cause: RefusedCause) -> Self {
         Self {
             code,
             cause,

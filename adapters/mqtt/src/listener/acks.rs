@@ -97,7 +97,7 @@ mod tests {
     use super::*;
     use crate::broker::verdict::PublishRejection;
     use crate::codec::ReasonCode;
-    use crate::metrics::RejectionCause;
+    use weida_engine::metrics::RefusedCause;
 
     fn id(value: u16) -> PacketId {
         PacketId::new(value).unwrap()
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn most_severe_result_applies() {
-        let quota = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit);
+        let quota = PublishRejection::new(ReasonCode::QuotaExceeded, RefusedCause::Limit);
         let mut queue = AckQueue::default();
         let a = push(&mut queue, 1);
         queue.expect(a, 2);

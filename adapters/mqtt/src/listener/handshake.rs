@@ -10,27 +10,28 @@ mod scram;
 mod teardown;
 mod transport;
 
-use std::future::pending;
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, Span, debug, field};
-use weida_engine::access::auth::{AdmitError, Permit};
+use tracing::{Instrument, Span, debug};
+use weida_engine::access::auth::Permit;
+use weida_engine::metrics::RefusedCause;
 use weida_net::TlsClient;
+use weida_net::accept::{Entrance as _, RefusedClient};
 
 use self::authorize::AcquiredSession;
 use self::teardown::{AdmittedClient, ServedClient, SessionGaugeGuard};
 use super::connection::{ConnectionDriver, ServedConnection};
 use super::context::ServerContext;
 use super::login_watch::LoginWatch;
-use super::rejection::{ConnectRejection, LoggedProperties};
+use super::rejection::{ConnectRejection, HexCode, LoggedProperties};
 use super::stream::Stream;
 use crate::broker::auth::ClientAddr;
 use crate::broker::io::{ReadBuffer, WriteBuffer, close};
 use crate::broker::session::DisconnectRequest;
-use crate::codec::{ClientId, Connect, PacketType, Utf8Bytes};
-use crate::metrics::{CloseCause, RejectionCause};
+use crate::codec::{ClientId, Connect, PacketType, ReasonCode, Utf8Bytes};
+use crate::metrics::CloseCause;
 use crate::state::{AcceptParams, Connection};
 
 /// Serves one accepted connection until it ends. The handshake logs in `span`.
@@ -44,7 +45,7 @@ pub(super) fn serve_connection(
     span: Span,
 ) -> impl Future<Output = ()> {
     let handshake = async move {
-        let admitted = Handshake::new(&server).run(stream, remote, &stop).await;
+        let admitted = Handshake::new(&server, remote).run(stream, &stop).await;
         if admitted.is_none() {
             server.metrics.count_closed(CloseCause::Handshake);
         }
@@ -61,17 +62,6 @@ pub(super) fn serve_connection(
     }
 }
 
-/// Returns a future that completes if the connection has a permit and is evicted.
-fn evicted(permit: &Result<Permit, AdmitError>) -> impl Future<Output = ()> + use<> {
-    let eviction = permit.as_ref().ok().map(Permit::evicted);
-    async {
-        match eviction {
-            Some(eviction) => eviction.await,
-            None => pending().await,
-        }
-    }
-}
-
 /// A connection whose handshake is in progress.
 struct Handshake<'a> {
     server: &'a Arc<ServerContext>,
@@ -81,15 +71,15 @@ struct Handshake<'a> {
     connection: Connection,
     /// The SCRAM server-final message, to be sent in CONNACK.
     server_proof: Option<bytes::Bytes>,
-    /// The client's address, once any PROXY header has been read.
-    remote: Option<ClientAddr>,
+    /// The peer's address, until a PROXY header names the client.
+    remote: ClientAddr,
     tls: Option<Box<TlsClient>>,
     /// The unverified user name of a SCRAM exchange.
     scram_user: Option<String>,
 }
 
 impl<'a> Handshake<'a> {
-    fn new(server: &'a Arc<ServerContext>) -> Self {
+    fn new(server: &'a Arc<ServerContext>, remote: ClientAddr) -> Self {
         let started_at = Instant::now();
         let deadline = started_at + server.config.handshake_timeout();
         let connection = Connection::new(Arc::clone(&server.protocol_limits), deadline.into_std());
@@ -100,64 +90,53 @@ impl<'a> Handshake<'a> {
             read: ReadBuffer::new(),
             connection,
             server_proof: None,
-            remote: None,
+            remote,
             tls: None,
             scram_user: None,
         }
     }
 
-    /// Counts the connection, and performs the handshake unless the connection is evicted first.
+    /// Performs the handshake, unless the connection is refused or evicted first.
     async fn run(
-        self,
-        mut stream: Stream,
-        peer: ClientAddr,
+        mut self,
+        stream: Stream,
         stop: &CancellationToken,
     ) -> Option<(ServedConnection, AdmittedClient)> {
         let server = self.server;
-        let (remote, permit) = transport::admit(server, &mut stream, peer, self.deadline).await?;
-        Span::current().record("addr", field::display(remote));
-        if let Ok(permit) = &permit
-            && let Err(cause) = transport::wait_for_turn(&stream, permit, self.deadline, stop).await
-        {
-            if let Some(cause) = cause {
-                server.count_rejected_connect(cause);
-            }
-            return None;
-        }
-        let eviction = evicted(&permit);
+        let (stream, permit) = self.enter(stream, stop).await?;
+        let eviction = permit.evicted();
         // Boxed, so that a waiting connection does not hold this memory.
-        let connect = Box::pin(self.connect(stream, remote, permit, stop));
+        let connect = Box::pin(self.connect(stream, permit, stop));
         tokio::select! {
             biased;
             admitted = connect => admitted,
             () = eviction => {
-                server.count_rejected_connect(RejectionCause::RateLimited);
+                server.count_rejected_connect(RefusedCause::Limit);
                 None
             }
         }
     }
 
-    /// Opens the transport, reads CONNECT, and admits or refuses the client.
+    /// Reads CONNECT, and admits or refuses the client.
     async fn connect(
         mut self,
         stream: Stream,
-        remote: ClientAddr,
-        permit: Result<Permit, AdmitError>,
+        permit: Permit,
         stop: &CancellationToken,
     ) -> Option<(ServedConnection, AdmittedClient)> {
-        self.remote = Some(remote);
-        let transport = timeout_at(self.deadline, self.open(stream, &permit)).await;
-        let Ok(transport) = transport else {
-            self.server
-                .count_rejected_connect(RejectionCause::Malformed);
-            return None;
+        let upgraded = timeout_at(self.deadline, self.upgrade(stream)).await;
+        let mut stream = match upgraded.unwrap_or(Err(RefusedCause::Malformed)) {
+            Ok(stream) => stream,
+            Err(cause) => {
+                self.server.count_rejected_connect(cause);
+                return None;
+            }
         };
-        let (mut stream, _rejection_slot) = transport?;
         let connect = tokio::select! {
             biased;
             () = stop.cancelled() => {
                 // A client that is still in its handshake at shutdown gets no response.
-                self.server.count_rejected_connect(RejectionCause::Draining);
+                self.server.count_rejected_connect(RefusedCause::Draining);
                 return None;
             }
             read = timeout_at(self.deadline, self.read_connect(&mut stream)) => match read {
@@ -167,22 +146,18 @@ impl<'a> Handshake<'a> {
                     return None;
                 }
                 Err(_) => {
-                    self.server.count_rejected_connect(RejectionCause::Malformed);
+                    self.server.count_rejected_connect(RefusedCause::Malformed);
                     return None;
                 }
             },
         };
-        let rejection = match &permit {
-            Ok(slot) => match self.admit(&mut stream, remote, &connect, stop, slot).await {
-                Ok(admitted) => {
-                    return self.start_session(stream, &connect, admitted, permit.ok()?);
-                }
-                Err(rejection) => rejection,
-            },
-            Err(error) => Some((*error).into()),
-        };
-        Box::pin(self.refuse(stream, rejection, Some(&connect))).await;
-        None
+        match self.admit(&mut stream, &connect, stop, &permit).await {
+            Ok(admitted) => self.start_session(stream, &connect, admitted, permit),
+            Err(rejection) => {
+                Box::pin(self.refuse(stream, rejection, Some(&connect))).await;
+                None
+            }
+        }
     }
 
     fn start_session(
@@ -248,28 +223,33 @@ impl<'a> Handshake<'a> {
         Some((ServedConnection::new(driver), connected))
     }
 
-    /// Sends a negative CONNACK if the version has one, and closes.
+    /// Records the refusal, if there is one, and tells the client.
     async fn refuse(
         &mut self,
         stream: Stream,
-        rejection: impl Into<Option<ConnectRejection>>,
+        rejection: Option<ConnectRejection>,
         connect: Option<&Connect>,
     ) {
-        let Some(rejection) = rejection.into() else {
+        let Some(rejection) = rejection else {
             return;
         };
-        self.server.count_rejected_connect(rejection.cause);
         let user = connect.and_then(|connect| connect.user_name.as_ref());
-        let user = self
-            .scram_user
-            .as_deref()
-            .or_else(|| user.map(|name| name.as_str()));
-        let certificate = self.tls.as_deref().and_then(TlsClient::certificate);
-        rejection.log(connect, user, certificate.as_ref());
-        self.server
-            .record_connect_rejection(rejection, connect, user, self.remote);
+        let user = user.map(|name| name.as_str());
+        let client = RefusedClient {
+            user: self.scram_user.as_deref().or(user),
+            client_id: connect.map(|connect| connect.client_id.as_str()),
+            tls: self.tls.as_deref(),
+            response: Some(HexCode(rejection.reason).to_string()),
+            ..RefusedClient::at(self.remote)
+        };
+        self.server.refuse(rejection, client);
+        self.close(stream, rejection.reason).await;
+    }
+
+    /// Sends a negative CONNACK if the version has one, and closes.
+    async fn close(&mut self, stream: Stream, reason: ReasonCode) {
         let mut write = WriteBuffer::default();
-        if let Some(connack) = self.connection.close(rejection.reason) {
+        if let Some(connack) = self.connection.close(reason) {
             // An encoding error leaves the client without a CONNACK.
             let _: Result<usize, _> = self.connection.write(&connack, write.control());
         }

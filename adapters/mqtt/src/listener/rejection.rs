@@ -1,20 +1,18 @@
-//! Logs and records rejected connections and operations.
+//! Records rejected connections and operations.
 
-use std::{fmt, io};
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
 
-use data_encoding::HEXLOWER;
-use tracing::info;
-use weida_engine::Reason;
-use weida_engine::access::auth::{AdmitError, LoginError, Revocation};
-use weida_engine::metrics::RefusedOp;
-use weida_engine::{Rejection, Untrusted};
-use weida_net::accept::tls_rejection;
+use weida_engine::access::auth::{Admission, LoginError, Revocation, Security};
+use weida_engine::metrics::{RefusedCause, RefusedOp};
+use weida_engine::{Reason, Rejection, Untrusted};
+use weida_net::ServerTls;
+use weida_net::accept::{ConnectRefusal, Entrance};
 
 use super::context::ServerContext;
-use crate::broker::auth::{ClientAddr, ClientCertificate};
 use crate::broker::session::ConnectionHandle;
-use crate::codec::{Connect, ReasonCode, UserProperties};
-use crate::metrics::{Operation, RejectionCause};
+use crate::codec::{ReasonCode, UserProperties};
 
 /// Paho for Python ignores the Receive Maximum, and resends its whole backlog after each reconnect.
 const TOO_MANY_OPEN: Reason = Reason::advised(
@@ -27,87 +25,58 @@ const TOO_MANY_OPEN: Reason = Reason::advised(
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ConnectRejection {
     pub(super) reason: ReasonCode,
-    pub(super) cause: RejectionCause,
+    pub(super) cause: RefusedCause,
     /// Why a login failed. The client is not told.
     login: Option<LoginError>,
 }
 
 impl ConnectRejection {
-    pub(super) const LIMIT: Self = Self::new(ReasonCode::QuotaExceeded, RejectionCause::Limit);
+    pub(super) const LIMIT: Self = Self::new(ReasonCode::QuotaExceeded, RefusedCause::Limit);
     pub(super) const NOT_AUTHORIZED: Self =
-        Self::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized);
+        Self::new(ReasonCode::NotAuthorized, RefusedCause::NotAuthorized);
     pub(super) const STORE_UNAVAILABLE: Self =
-        Self::new(ReasonCode::ServerUnavailable, RejectionCause::Internal);
+        Self::new(ReasonCode::ServerUnavailable, RefusedCause::Internal);
 
-    pub(crate) const fn new(reason: ReasonCode, cause: RejectionCause) -> Self {
+    pub(crate) const fn new(reason: ReasonCode, cause: RefusedCause) -> Self {
         Self {
             reason,
             cause,
             login: None,
         }
     }
+}
 
-    /// Logs the rejection, marking the values that the client merely claims. The connection's span
-    /// has the address.
-    pub(super) fn log(
-        self,
-        connect: Option<&Connect>,
-        user: Option<&str>,
-        certificate: Option<&ClientCertificate>,
-    ) {
-        let user = user.map(Untrusted);
-        let id = connect.map(|connect| Untrusted(connect.client_id.as_str()));
-        let key = certificate.map(|certificate| HEXLOWER.encode(certificate.spki_sha256()));
-        let key = key.map(|hex| format!("sha256:{hex}"));
-        let subject = certificate
-            .and_then(ClientCertificate::subject)
-            .map(Untrusted);
-        info!(
-            cause = self.cause.as_str(),
-            code = %HexCode(self.reason),
-            reason = self.login.map(LoginError::reason),
-            claimed_user = user.as_ref().map(tracing::field::debug),
-            claimed_id = id.as_ref().map(tracing::field::debug),
-            certificate_key = key.as_ref().map(tracing::field::display),
-            certificate_subject = subject.as_ref().map(tracing::field::debug),
-            "connect refused"
-        );
+impl Entrance for ServerContext {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn admission(&self) -> &Arc<Admission> {
+        &self.admission
+    }
+
+    fn security(&self) -> &Security {
+        self.cx.security()
+    }
+
+    fn record_refusal(&self, cause: RefusedCause, rejection: &Rejection) {
+        self.count_rejected_connect(cause);
+        self.cx.record_rejection(rejection);
+    }
+
+    fn is_proxy(&self, peer: IpAddr) -> bool {
+        self.config.options.proxy_protocol.contains(peer)
+    }
+
+    fn tls(&self) -> Option<&ServerTls> {
+        self.tls.as_ref()
     }
 }
 
 impl ServerContext {
     /// Counts a connection that did not become a session.
-    pub(crate) fn count_rejected_connect(&self, cause: RejectionCause) {
-        self.metrics.refused(Operation::Connect, cause).add(1);
-    }
-
-    /// Records a rejected CONNECT for the admin API.
-    pub(super) fn record_connect_rejection(
-        &self,
-        rejection: ConnectRejection,
-        connect: Option<&Connect>,
-        user: Option<&str>,
-        remote: Option<ClientAddr>,
-    ) {
-        self.cx.record_rejection(&Rejection {
-            user: user.map(str::to_owned),
-            client_id: connect.map(|connect| connect.client_id.as_str().to_owned()),
-            address: remote.map(|remote| remote.to_string()),
-            response: Some(HexCode(rejection.reason).to_string()),
-            reason: rejection.login.map(LoginError::to_reason),
-            ..Rejection::new(&self.name, RefusedOp::Connect, rejection.cause.as_str())
-        });
-    }
-
-    /// Counts a failed TLS handshake, and records it for the admin API.
-    pub(super) fn record_tls_failure(&self, error: &io::Error, remote: Option<ClientAddr>) {
-        let cause = RejectionCause::NotAuthenticated;
-        self.count_rejected_connect(cause);
-        self.cx.record_rejection(&Rejection {
-            address: remote.map(|remote| remote.to_string()),
-            reason: Some(tls_rejection(error)),
-            ..Rejection::new(&self.name, RefusedOp::Connect, cause.as_str())
-        });
+    pub(crate) fn count_rejected_connect(&self, cause: RefusedCause) {
+        self.metrics.refused(RefusedOp::Connect, cause).add(1);
     }
 
     /// Records a rejected operation of a connected client for the admin API.
@@ -132,43 +101,33 @@ impl ServerContext {
     }
 }
 
-impl From<AdmitError> for ConnectRejection {
-    fn from(error: AdmitError) -> Self {
-        match error {
-            AdmitError::TooFast => Self::new(
-                ReasonCode::ConnectionRateExceeded,
-                RejectionCause::RateLimited,
-            ),
-            AdmitError::TooMany => Self::LIMIT,
+impl From<ConnectRejection> for ConnectRefusal {
+    fn from(rejection: ConnectRejection) -> Self {
+        Self {
+            cause: rejection.cause,
+            reason: rejection.login.map(LoginError::to_reason),
         }
     }
 }
 
 impl From<LoginError> for ConnectRejection {
     fn from(error: LoginError) -> Self {
-        let (reason, cause) = match error {
-            LoginError::Denied(_) => (
-                ReasonCode::BadUserNameOrPassword,
-                RejectionCause::NotAuthenticated,
-            ),
-            LoginError::Throttled | LoginError::Banned => {
-                (ReasonCode::Banned, RejectionCause::Banned)
-            }
-            LoginError::Unavailable(_) => (ReasonCode::ServerUnavailable, RejectionCause::Internal),
+        let reason = match error {
+            LoginError::Denied(_) => ReasonCode::BadUserNameOrPassword,
+            LoginError::Throttled | LoginError::Banned => ReasonCode::Banned,
+            LoginError::Unavailable(_) => ReasonCode::ServerUnavailable,
         };
         Self {
+            reason,
+            cause: error.cause(),
             login: Some(error),
-            ..Self::new(reason, cause)
         }
     }
 }
 
 impl From<Revocation> for ConnectRejection {
     fn from(revocation: Revocation) -> Self {
-        Self::from(match revocation {
-            Revocation::Banned | Revocation::Disconnected => LoginError::Banned,
-            Revocation::Revoked | Revocation::Expired => LoginError::Denied(revocation.reason()),
-        })
+        LoginError::from(revocation).into()
     }
 }
 

@@ -27,15 +27,21 @@ impl Stream {
         matches!(self, Self::Plain(_) | Self::Unix(_))
     }
 
-    /// Disables delayed TCP ACKs. Because of Nagle's algorithm, a client that sends its handshake
-    /// in several writes waits for each ACK.
+    /// Calls [`enable_quickack`] if the transport is plain TCP.
     pub(crate) fn enable_quickack(&self) {
-        #[cfg(target_os = "linux")]
         if let Self::Plain(socket) = self {
-            // On failure, the ACK is only delayed by 40 ms.
-            let _: io::Result<()> = socket.set_quickack(true);
+            enable_quickack(socket);
         }
     }
+}
+
+/// Disables delayed TCP ACKs. Because of Nagle's algorithm, a client that sends its handshake in
+/// several writes waits for each ACK.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+pub(super) fn enable_quickack(socket: &BoundedSocket) {
+    // On failure, the ACK is only delayed by 40 ms.
+    #[cfg(target_os = "linux")]
+    let _: io::Result<()> = socket.set_quickack(true);
 }
 
 impl AsyncRead for Stream {

@@ -11,12 +11,12 @@ use tungstenite::handshake::server::{Request, create_response, write_response};
 use tungstenite::http::header::{HOST, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
 use tungstenite::http::{HeaderValue, StatusCode};
 use weida_engine::Untrusted;
+use weida_engine::metrics::RefusedCause;
 use weida_net::WebSocket;
 
 use super::stream::Stream;
 use crate::broker::io::{ReadBuffer, WriteBuffer, close};
 use crate::config;
-use crate::metrics::RejectionCause;
 
 /// Maximum size of the request, including headers.
 const MAX_REQUEST_BYTES: usize = 8 << 10;
@@ -33,13 +33,13 @@ pub(super) async fn upgrade(
     read: &mut ReadBuffer,
     rules: &config::WebSocket,
     max_frame_bytes: usize,
-) -> Result<Stream, RejectionCause> {
+) -> Result<Stream, RefusedCause> {
     let result = loop {
         if let Some(result) = handle_request(read, rules) {
             break result;
         }
         match poll_fn(|cx| read.poll_fill(&mut stream, cx)).await {
-            Ok(0) | Err(_) => return Err(RejectionCause::Malformed),
+            Ok(0) | Err(_) => return Err(RefusedCause::Malformed),
             Ok(_) => {}
         }
     };
@@ -53,7 +53,7 @@ pub(super) async fn upgrade(
                     .await
             }
             .await;
-            sent.map_err(|_| RejectionCause::Malformed)?;
+            sent.map_err(|_| RefusedCause::Malformed)?;
             let mut socket = WebSocket::server(stream, max_frame_bytes);
             socket.strip(&mut read.bytes);
             Ok(Stream::WebSocket(Box::new(socket)))
@@ -80,13 +80,13 @@ pub(super) async fn upgrade(
 struct UpgradeRejection {
     status: StatusCode,
     reason: &'static str,
-    cause: RejectionCause,
+    cause: RefusedCause,
     /// The request's `Origin` header.
     origin: Option<Box<str>>,
 }
 
 impl UpgradeRejection {
-    const fn new(status: StatusCode, reason: &'static str, cause: RejectionCause) -> Self {
+    const fn new(status: StatusCode, reason: &'static str, cause: RefusedCause) -> Self {
         Self {
             status,
             reason,
@@ -123,7 +123,7 @@ fn handle_request(
         Some(Err(UpgradeRejection::new(
             status,
             reason,
-            RejectionCause::Malformed,
+            RefusedCause::Malformed,
         )))
     };
     let request_bytes = &read.bytes[..read.bytes.len().min(MAX_REQUEST_BYTES)];
@@ -148,7 +148,7 @@ fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, Upgra
         return Err(UpgradeRejection::new(
             StatusCode::NOT_FOUND,
             reason,
-            RejectionCause::NotAuthorized,
+            RefusedCause::NotAuthorized,
         ));
     }
     let Ok(mut response) = create_response(request) else {
@@ -156,7 +156,7 @@ fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, Upgra
         return Err(UpgradeRejection::new(
             StatusCode::UPGRADE_REQUIRED,
             reason,
-            RejectionCause::Unsupported,
+            RefusedCause::Unsupported,
         ));
     };
     if let Some(origin) = request.headers().get(ORIGIN)
@@ -165,7 +165,7 @@ fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, Upgra
         let reason = "this origin is not allowed";
         return Err(UpgradeRejection {
             origin: Some(String::from_utf8_lossy(origin.as_bytes()).into()),
-            ..UpgradeRejection::new(StatusCode::FORBIDDEN, reason, RejectionCause::NotAuthorized)
+            ..UpgradeRejection::new(StatusCode::FORBIDDEN, reason, RefusedCause::NotAuthorized)
         });
     }
     let offered = request.headers().get_all(SEC_WEBSOCKET_PROTOCOL);
@@ -178,7 +178,7 @@ fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, Upgra
         return Err(UpgradeRejection::new(
             StatusCode::BAD_REQUEST,
             reason,
-            RejectionCause::Unsupported,
+            RefusedCause::Unsupported,
         ));
     };
     response.headers_mut().insert(
@@ -194,7 +194,7 @@ fn accept(request: &Request, rules: &config::WebSocket) -> Result<Vec<u8>, Upgra
             Err(UpgradeRejection::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 reason,
-                RejectionCause::Internal,
+                RefusedCause::Internal,
             ))
         }
     }

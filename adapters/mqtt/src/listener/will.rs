@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use tracing::info;
 use weida_engine::Untrusted;
 use weida_engine::access::auth::Revocation;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_net::CertificateRejected;
 
 use super::context::{ListenerState, ServerContext};
@@ -14,7 +15,7 @@ use crate::broker::router::{PublishContext, RetainedQuotaExceeded};
 use crate::broker::session::message::Message;
 use crate::broker::session::{ConnectionHandle, WillPublisher};
 use crate::codec::Publish;
-use crate::metrics::{ListenerMetrics, Operation, PublishResult, RejectionCause};
+use crate::metrics::{ListenerMetrics, PublishResult};
 use crate::routes::listener::SessionIngress;
 
 impl WillPublisher for ListenerState {
@@ -67,7 +68,7 @@ pub(super) fn publish(
     {
         server
             .metrics
-            .refused(Operation::Publish, RejectionCause::Limit)
+            .refused(RefusedOp::Publish, RefusedCause::Limit)
             .add(1);
         return count_result(PublishResult::Refused);
     }
@@ -109,7 +110,7 @@ fn authorize(server: &ServerContext, owner: &ConnectionHandle, will: &Publish) -
 fn refuse(server: &ServerContext, owner: &ConnectionHandle, will: &Publish) {
     let metrics = &server.metrics;
     metrics
-        .refused(Operation::Publish, RejectionCause::NotAuthorized)
+        .refused(RefusedOp::Publish, RefusedCause::NotAuthorized)
         .add(1);
     metrics
         .published_in(will.qos, PublishResult::Refused)

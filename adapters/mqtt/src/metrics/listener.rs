@@ -7,12 +7,12 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use weida_engine::adapter::{IdConflicts, SlowSubscriber};
-use weida_engine::metrics::{self as general, Histogram, LossCause, MetricsScope};
+use weida_engine::metrics::{
+    self as general, Histogram, LossCause, MetricsScope, RefusedCause, RefusedOp,
+};
 use weida_engine::{DropCause, Reason};
 
-use super::{
-    CloseCause, Counter, Gauge, LossCounter, Operation, PublishResult, RejectionCause, Traffic,
-};
+use super::{CloseCause, Counter, Gauge, LossCounter, PublishResult, Traffic};
 use crate::codec::{ReasonCode, Version};
 use crate::config::QueueFull;
 
@@ -53,7 +53,7 @@ pub struct ListenerMetrics {
     pub accepted: Counter,
     /// Successful logins with MQTT 3.1.1 and MQTT 5.
     connected: [Counter; 2],
-    refused: [[Counter; RejectionCause::ALL.len()]; Operation::ALL.len()],
+    refused: [[Counter; RefusedCause::ALL.len()]; RefusedOp::ALL.len()],
     /// Each reason is exported twice: in the metric common to all listeners, and in
     /// `mqtt_disconnects_total`.
     closed: [[Counter; 2]; CloseCause::ALL.len()],
@@ -127,8 +127,8 @@ impl ListenerMetrics {
             }),
             refused: from_fn(|op| {
                 from_fn(|cause| {
-                    let op = Operation::ALL[op].as_str();
-                    let cause = RejectionCause::ALL[cause].as_str();
+                    let op = RefusedOp::ALL[op].as_str();
+                    let cause = RefusedCause::ALL[cause].as_str();
                     counter(&general::LISTENER_REFUSED, &[("op", op), ("cause", cause)])
                 })
             }),
@@ -176,8 +176,8 @@ impl ListenerMetrics {
     }
 
     /// Returns the counter of operations that were rejected for `cause`.
-    pub fn refused(&self, op: Operation, cause: RejectionCause) -> &Counter {
-        &self.refused[op.index()][cause.index()]
+    pub fn refused(&self, op: RefusedOp, cause: RefusedCause) -> &Counter {
+        &self.refused[op as usize][cause as usize]
     }
 
     /// Returns the number of all rejected operations.

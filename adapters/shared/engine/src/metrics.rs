@@ -317,7 +317,7 @@ values! {
     HeadersTooLarge = "meta_too_large",
     /// A limit was reached.
     Limit = "limit",
-    /// The client exceeded its rate.
+    /// The client exceeded its rate, or is locked out after too many wrong passwords.
     RateLimited = "rate_limited",
     /// The client ID belongs to another principal.
     ClientIdInUse = "label_in_use",

@@ -4,14 +4,14 @@
 //! | --- | --- |
 //! | Accept connections, own their tasks, and drain them | [`AcceptLoop`] |
 //! | Bound the kernel's buffers | [`BoundedSocket`] |
-//! | Find the client's address, and apply its limits | [`admit`], [`ProxyProtocol`] |
-//! | Start only as many handshakes as can finish | [`wait_for_turn`] |
-//! | Explain a failed TLS handshake | [`tls_rejection()`] |
+//! | Take a socket through PROXY, limits, turn, TLS and login, or refuse it | [`Entrance`] |
 //! | Count the clients that have logged in | [`SessionCounter`] |
 
-mod client;
+mod entrance;
+mod proxy_client;
 mod proxy_header;
 mod proxy_protocol;
+mod refusal;
 mod sessions;
 mod socket;
 mod tls_rejection;
@@ -27,12 +27,12 @@ use tracing::{debug, error, warn};
 use weida_engine::access::auth::Admission;
 use weida_engine::access::sockets::SocketLimits;
 
-pub use self::client::{Client, ProxyError, admit};
+pub use self::entrance::{Client, Deadline, Entrance, EntranceError};
 pub use self::proxy_protocol::ProxyProtocol;
+pub use self::refusal::{ConnectRefusal, RefusedClient};
 pub use self::sessions::{SessionCounter, SessionLimits, SessionPermit};
 pub use self::socket::BoundedSocket;
-pub use self::tls_rejection::tls_rejection;
-pub use self::turn::{SocketWatch, has_input, wait_for_turn};
+pub use self::turn::SocketWatch;
 
 /// Delay after `accept` fails for lack of file descriptors or memory, or with an unknown error.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);

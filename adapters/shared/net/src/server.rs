@@ -152,11 +152,7 @@ impl ServerTls {
     }
 
     /// Like [`accept`](Self::accept), but within the limits of the listener that issued `permit`.
-    ///
-    /// # Errors
-    ///
-    /// Fails like `accept`.
-    pub async fn accept_with<S>(
+    pub(crate) async fn accept_with<S>(
         &self,
         stream: S,
         permit: Option<&Permit>,

@@ -14,7 +14,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, RwLock};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -27,8 +26,8 @@ use weida_engine::adapter::RouteStats;
 use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry, Sent};
 use weida_engine::config::Limits;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{BoxFuture, ComponentContext, Pressure, Principal, SessionRef};
-use weida_net::accept::wait_for_turn;
+use weida_engine::{BoxFuture, ComponentContext, Pressure, Principal, Rejection, SessionRef};
+use weida_net::accept::{ConnectRefusal, Entrance, RefusedClient};
 
 use crate::errors::PATH_NOT_SERVED;
 use crate::link;
@@ -89,31 +88,16 @@ impl ListenerAccess {
         sources.insert(path.to_owned(), Arc::downgrade(stats));
     }
 
-    pub(super) fn admission(&self) -> &Admission {
-        &self.admission
-    }
-
-    /// Counts a TCP stream as a connection, waits for its turn, and returns the signal of its
-    /// eviction. The caller bounds the time.
-    pub(super) async fn admit_tunnel(
+    /// Keeps the permit of a TCP stream for the connection in it, once that may start its handshake.
+    pub(super) async fn open_tunnel(
         &self,
-        stream: &TcpStream,
         address: SocketAddr,
+        permit: Permit,
         ended: CancellationToken,
-    ) -> Option<impl Future<Output = ()> + use<>> {
-        let Ok(permit) = self.admission.admit(Some(address.ip())) else {
-            self.acl
-                .count_rejection(RefusedOp::Connect, RefusedCause::Limit);
-            return None;
-        };
-        if !wait_for_turn(stream, &permit).await {
-            return None;
-        }
+    ) {
         // The QUIC handshake runs in the runtime's tasks.
         permit.exchange_keys(ready(())).await;
-        let evicted = permit.evicted();
         self.tunnels.lock().insert(address, (permit, ended));
-        Some(evicted)
     }
 
     /// Returns whether the stream from `address` was still without a connection.
@@ -138,15 +122,12 @@ impl ListenerAccess {
                 .map(|permit| (permit, CancellationToken::new()))
                 .map_err(|error| error.to_string())
         };
-        admitted.map_err(|reason| Refusal {
-            cause: RefusedCause::Limit,
-            reason,
-        })
+        admitted.map_err(Refusal::at_limit)
     }
 
     /// Registers a connection and returns the future that supervises it, or else the reason for
     /// refusing it.
-    fn admit(&self, connection: &AcceptedConnection) -> Result<BoxFuture<'static, ()>, Refusal> {
+    fn register(&self, connection: &AcceptedConnection) -> Result<BoxFuture<'static, ()>, Refusal> {
         let address = connection.remote_address();
         let principal = match connection.peer().and_then(PeerIdentity::key) {
             Some(key) => Principal::key("peer", &key.to_string()),
@@ -162,7 +143,7 @@ impl ListenerAccess {
         let identity = Identity::new(principal.clone());
         let registration = self.security.register(&identity, client, close);
         let registration = registration.map_err(|why| Refusal {
-            cause: RefusedCause::Banned,
+            record: why.into(),
             reason: why.reason().to_owned(),
         })?;
         let (permit, tunnel) = self.permit(connection)?;
@@ -244,10 +225,7 @@ impl PeerGrant {
             Some(_) | None => self.security.accounts().get(&self.principal),
         };
         let memory = self.logins.connect(account, key, &self.pressure);
-        memory.ok_or_else(|| Refusal {
-            cause: RefusedCause::Limit,
-            reason: NO_MEMORY.to_owned(),
-        })
+        memory.ok_or_else(|| Refusal::at_limit(NO_MEMORY.to_owned()))
     }
 
     /// Follows the changes of the ACL, until the connection has no memory or has to give way.
@@ -271,15 +249,47 @@ impl PeerGrant {
 
 /// The reason for closing a new connection.
 struct Refusal {
-    cause: RefusedCause,
+    record: ConnectRefusal,
+    /// The text for the peer.
     reason: String,
+}
+
+impl Refusal {
+    fn at_limit(reason: String) -> Self {
+        Self {
+            record: RefusedCause::Limit.into(),
+            reason,
+        }
+    }
+}
+
+impl Entrance for ListenerAccess {
+    fn name(&self) -> &str {
+        self.acl.listener()
+    }
+
+    fn admission(&self) -> &Arc<Admission> {
+        &self.admission
+    }
+
+    fn security(&self) -> &Security {
+        &self.security
+    }
+
+    fn record_refusal(&self, cause: RefusedCause, rejection: &Rejection) {
+        self.acl.record_rejection(cause, rejection);
+    }
 }
 
 impl AccessPolicy for ListenerAccess {
     fn accept(&self, connection: AcceptedConnection) -> BoxFuture<'static, ()> {
-        self.admit(&connection).unwrap_or_else(|refusal| {
+        self.register(&connection).unwrap_or_else(|refusal| {
             connection.close(codes::REJECTED, &refusal.reason);
-            self.acl.count_rejection(RefusedOp::Connect, refusal.cause);
+            let client = RefusedClient {
+                response: Some(refusal.reason),
+                ..RefusedClient::at(connection.remote_address())
+            };
+            self.refuse(refusal.record, client);
             Box::pin(ready(()))
         })
     }

@@ -186,6 +186,12 @@ impl ListenerAcl {
         self.0.rejections[op as usize][cause as usize].inc();
     }
 
+    /// Counts a rejected operation, and records it for the admin API.
+    pub(crate) fn record_rejection(&self, cause: RefusedCause, rejection: &Rejection) {
+        self.count_rejection(rejection.op, cause);
+        self.0.route_table.record_rejection(rejection);
+    }
+
     /// Records failed handshakes, which are already counted, for the admin API.
     pub(crate) fn record_handshakes(&self, failed: FailedHandshakes) {
         /// The runtime reports only numbers, so further records would add nothing.

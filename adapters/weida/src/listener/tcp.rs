@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::Binding;
 use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
-use weida_net::accept::{AcceptLimits, AcceptLoop, BoundedSocket};
+use weida_net::accept::{AcceptLimits, AcceptLoop, BoundedSocket, Deadline, Entrance as _};
 
 use super::access::ListenerAccess;
 
@@ -82,17 +82,23 @@ impl TcpFallback {
         let binding = Arc::clone(&self.binding);
         let ended = self.stop.child_token();
         async move {
-            let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-            let admitted = timeout_at(
-                deadline,
-                access.admit_tunnel(&stream, address, ended.clone()),
-            );
-            let Some(Ok(Some(evicted))) = ended.run_until_cancelled(admitted).await else {
+            let deadline = Deadline {
+                at: Instant::now() + HANDSHAKE_TIMEOUT,
+                stop: &ended,
+            };
+            let wrap = |socket: BoundedSocket| {
+                weida_net::configure_socket(&*socket);
+                weida_net::Socket::from(socket).without_reset()
+            };
+            let Ok(client) = access.admit(stream, address, deadline, wrap).await else {
                 return;
             };
-            weida_net::configure_socket(&*stream);
+            let evicted = client.permit.evicted();
+            access
+                .open_tunnel(address, client.permit, ended.clone())
+                .await;
             let lifetime = async {
-                if timeout_at(deadline, ended.cancelled()).await.is_err()
+                if timeout_at(deadline.at, ended.cancelled()).await.is_err()
                     && access.forget_tunnel(address)
                 {
                     return;
@@ -101,7 +107,7 @@ impl TcpFallback {
                 sleep(LINGER).await;
             };
             tokio::select! {
-                _ = binding.serve_tunnel(weida_net::Socket::from(stream).without_reset(), address) => {}
+                _ = binding.serve_tunnel(client.stream, address) => {}
                 () = lifetime => {}
                 () = evicted => {}
             }

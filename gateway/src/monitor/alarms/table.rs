@@ -514,8 +514,9 @@ alarms! {
     ),
     ClientsBanned = info(
         "clients_banned",
-        "A banned client was rejected in the last minute.",
-        "If the client is yours, correct its login. `weida-gateway bans` shows the bans.",
+        "A client was rejected in the last minute by a ban, or by a lockout after wrong passwords.",
+        "If the client is yours, correct its login. `weida-gateway bans` shows the bans, but \
+         not the lockouts.",
     ),
     ClockStep = info(
         "clock_step",

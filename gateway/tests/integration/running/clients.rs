@@ -2,9 +2,10 @@
 
 use std::cell::OnceCell;
 use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
+use data_encoding::BASE64;
 use tokio::time::Instant;
 use weida_zmq::{Context, PushSocket, Security, SocketOptions, curve_keypair, z85};
 
@@ -36,21 +37,35 @@ fn dial_from(gateway: &BlockingGateway, address: [u8; 4]) -> MqttStream {
     stream
 }
 
-/// Returns a client's handshake with the user name `a` and the password `b`.
-fn password_login(protocol: &str) -> Vec<u8> {
+/// Returns the table of a listener named `in`.
+fn listener(protocol: &str) -> String {
     match protocol {
+        "zmq" => ZMQ.to_owned(),
+        _ => AMQP.replace("amqp10", protocol),
+    }
+}
+
+/// Returns a client's handshake with the user name `a` and a password of one letter.
+fn login_with(protocol: &str, password: u8) -> Vec<u8> {
+    let mut login = match protocol {
         "amqp10" => b"AMQP\x03\x01\0\0\0\0\0\x1b\x02\x01\0\0\0\x53\x41\xc0\x0e\x02\
-                      \xa3\x05PLAIN\xa0\x04\0a\0b"
+                      \xa3\x05PLAIN\xa0\x04\0a\0"
             .to_vec(),
-        "http" => b"POST /a HTTP/1.1\r\nhost: a\r\nauthorization: Basic YTpi\r\n\r\n".to_vec(),
-        "mqtt" => b"\x10\x13\0\x04MQTT\x04\xc2\0\0\0\x01c\0\x01a\0\x01b".to_vec(),
+        "http" => {
+            let basic = BASE64.encode(&[b'a', b':', password]);
+            return format!("POST /a HTTP/1.1\r\nhost: a\r\nauthorization: Basic {basic}\r\n\r\n")
+                .into_bytes();
+        }
+        "mqtt" => b"\x10\x13\0\x04MQTT\x04\xc2\0\0\0\x01c\0\x01a\0\x01".to_vec(),
         _ => {
             let mut hello = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01PLAIN".to_vec();
             hello.resize(64, 0);
-            hello.extend(b"\x04\x0a\x05HELLO\x01a\x01b");
+            hello.extend(b"\x04\x0a\x05HELLO\x01a\x01");
             hello
         }
-    }
+    };
+    login.push(password);
+    login
 }
 
 #[test]
@@ -58,10 +73,7 @@ fn login_in_progress_is_not_evicted_for_the_next_client() {
     for protocol in ["amqp10", "http", "mqtt", "zmq"] {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         server.set_nonblocking(true).unwrap();
-        let listener = match protocol {
-            "zmq" => ZMQ.to_owned(),
-            _ => AMQP.replace("amqp10", protocol),
-        };
+        let listener = listener(protocol);
         let gateway = BlockingGateway::run(&format!(
             "{listener}\nauth = ['http']\nhandshake_timeout = '60s'\n[limits]\nmax_handshakes = 1\n\
              [[credential]]\nhttp.url = 'http://{}/'\nhttp.timeout = '60s'",
@@ -69,7 +81,7 @@ fn login_in_progress_is_not_evicted_for_the_next_client() {
         ));
         let log_in = || {
             let mut client = gateway.dial();
-            client.0.write_all(&password_login(protocol)).unwrap();
+            client.0.write_all(&login_with(protocol, b'b')).unwrap();
             client
         };
         let next_request = || {
@@ -96,6 +108,48 @@ fn login_in_progress_is_not_evicted_for_the_next_client() {
 }
 
 #[test]
+fn every_listener_counts_a_refused_login_under_the_same_cause() {
+    let protocols = ["amqp10", "http", "mqtt", "zmq"];
+    let mut config = "[[credential]]\nfile = 'users'\n".to_owned();
+    for protocol in protocols {
+        config += &listener(protocol).replace("'in'", &format!("'{protocol}'"));
+        config += "\nauth = ['password']\n";
+    }
+    let mut gateway = BlockingGateway::new(&config);
+    gateway.write("users", "");
+    gateway.start();
+    let status = gateway.get("status");
+    let expect = |protocol: &str, password: u8, cause: &str| {
+        let series = format!(
+            r#"listener_refused_total{{listener="{protocol}",op="connect",cause="{cause}"}}"#
+        );
+        let before = gateway.metric(&series);
+        let mut listeners = status["listeners"].as_array().unwrap().iter();
+        let listener = listeners.find(|listener| listener["name"] == protocol);
+        let mut client =
+            TcpStream::connect(listener.unwrap()["address"].as_str().unwrap()).unwrap();
+        client.write_all(&login_with(protocol, password)).unwrap();
+        wait_until(|| gateway.metric(&series) == before + 1.0);
+    };
+
+    // The listeners share the count of wrong passwords, and the fifth starts the lockout.
+    for (protocol, password) in protocols.iter().cycle().zip(*b"bcdef") {
+        expect(protocol, password, "not_authenticated");
+    }
+    for protocol in protocols {
+        expect(protocol, b'g', "rate_limited");
+        wait_until(|| gateway.has_alarm("clients_banned", protocol));
+    }
+    assert!(gateway.get("bans")["items"][0].is_null());
+
+    let mut ban = gateway.command("bans add address:127.0.0.1");
+    assert!(ban.output().unwrap().status.success());
+    for protocol in protocols {
+        expect(protocol, b'h', "banned");
+    }
+}
+
+#[test]
 fn every_listener_takes_the_client_address_from_the_proxy_header() {
     for protocol in ["amqp10", "http", "mqtt"] {
         let mut gateway = BlockingGateway::new(&format!(
@@ -105,7 +159,7 @@ fn every_listener_takes_the_client_address_from_the_proxy_header() {
         gateway.write("users", "");
         gateway.start();
         let mut client = dial_from(&gateway, [192, 0, 2, 7]);
-        client.0.write_all(&password_login(protocol)).unwrap();
+        client.0.write_all(&login_with(protocol, b'b')).unwrap();
         wait_until(|| gateway.get("refusals").to_string().contains("192.0.2.7"));
     }
 }

@@ -26,7 +26,6 @@ use crate::error::RunError;
 /// An AMQP 1.0 listener with its routes.
 pub struct Server {
     shared: Arc<ListenerShared>,
-    tls: Option<ServerTls>,
     termini: Option<Arc<TerminusRegistry>>,
     drain: Duration,
 }
@@ -96,6 +95,7 @@ impl Server {
                 &listener.limits,
                 listener.max_sessions(),
             ),
+            tls,
             sessions: SessionCounter::default(),
             acl: watch::Sender::new(config.acl),
             cx: cx.clone(),
@@ -106,7 +106,6 @@ impl Server {
         };
         Ok(Self {
             shared: Arc::new(shared),
-            tls,
             termini: config.termini,
             drain: config.drain_timeout,
         })
@@ -126,8 +125,8 @@ impl Server {
 
     /// Returns the listener's certificates, for reloading them.
     #[must_use]
-    pub const fn tls(&self) -> Option<&ServerTls> {
-        self.tls.as_ref()
+    pub fn tls(&self) -> Option<&ServerTls> {
+        self.shared.tls.as_ref()
     }
 
     /// Serves the clients of `socket` until `stop`, and lets them finish what is in flight. Returns
@@ -173,7 +172,7 @@ impl Server {
             let closed = closed.clone();
             tasks.spawn(async move { termini.run(closed).await });
         }
-        let mut result = accept(shared, self.tls, socket, &stop, self.drain).await;
+        let mut result = accept(shared, socket, &stop, self.drain).await;
         stop.cancel();
         closed.cancel();
         while let Some(ended) = tasks.join_next().await {

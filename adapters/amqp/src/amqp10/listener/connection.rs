@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
+use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -24,7 +24,7 @@ use weida_engine::access::account::{Charge, Claim, Priority, Turn};
 use weida_engine::access::auth::{self, Identity, Permit};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::RefusedCause;
-use weida_net::accept::SessionPermit;
+use weida_net::accept::{Client, SessionPermit};
 use weida_net::{DeadlineTimer, TlsClient};
 
 use self::admission::Interrupt;
@@ -36,6 +36,7 @@ use super::outgoing::OutgoingLinks;
 use super::pending_attach::AttachTracker;
 use super::registration::Registration;
 use super::shared::ListenerShared;
+use super::socket::{Socket, Stream};
 use crate::amqp10::ClientIdentity;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, SaslFrame};
 use crate::amqp10::config::listener::{CREDIT_PAUSE_BYTES, MAX_BUFFERED_BYTES, MAX_OUTPUT_BYTES};
@@ -56,10 +57,10 @@ const UPLOAD_BYTES: usize = 64 << 10;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The state and the socket of one client connection.
-pub(super) struct Driver<S> {
+pub(super) struct Driver {
     shared: Arc<ListenerShared>,
-    read: ReadHalf<S>,
-    write: WriteHalf<S>,
+    read: ReadHalf<Stream>,
+    write: WriteHalf<Stream>,
     input: ReadBuffer,
     connection: Connection,
     /// The identity from the client's TLS certificate, if the listener accepts that as a login.
@@ -108,14 +109,18 @@ pub(super) struct Driver<S> {
     is_stopping: bool,
 }
 
-impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
+impl Driver {
     pub(super) fn new(
         shared: Arc<ListenerShared>,
-        stream: S,
-        tls: Option<TlsClient>,
-        (peer_addr, permit): (SocketAddr, Permit),
+        client: Client<Socket>,
         open_deadline: Instant,
     ) -> Self {
+        let Client {
+            address: peer_addr,
+            permit,
+            stream,
+            tls,
+        } = client;
         let config = &shared.config;
         // A client may attach a link to every address, on one session or on one session each.
         let links =
@@ -186,7 +191,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     /// Serves the client until it disconnects or `stop` is cancelled. After `stop`, deliveries in
     /// flight have `drain` to finish.
-    pub(super) async fn run(mut self, (stop, drain): (CancellationToken, Duration)) -> CloseReason {
+    pub(super) async fn run(mut self, stop: &CancellationToken, drain: Duration) -> CloseReason {
         let mut is_counted = false;
         let mut drain_deadline = None;
         // The TLS layer may buffer written bytes.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError, Permit};
 use weida_engine::config::AuthMethod;
+use weida_net::accept::Entrance as _;
 
 use super::shared::ListenerShared;
 
@@ -78,9 +79,8 @@ pub(super) async fn authenticate(
         user,
         password,
     };
-    let login = shared.cx.security().login(&login);
     // The driver keeps reading, and drops this future when the client leaves.
-    let result = permit.check(login, pending::<()>()).await;
+    let result = shared.log_in(&permit, &login, pending()).await;
     result.map_err(|error| FailedLogin {
         user: Some(user.to_owned()),
         error,

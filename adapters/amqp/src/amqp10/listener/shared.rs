@@ -1,16 +1,17 @@
 //! The state that all connections of a listener share.
 
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weida_engine::access::account::{Account, Resource};
+use weida_engine::access::account::Account;
 use weida_engine::access::acl::AclRule;
-use weida_engine::access::auth::{Admission, Identity, LimitReached};
+use weida_engine::access::auth::{Admission, Identity, LimitReached, Security};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{ComponentContext, Principal, Reason, Rejection};
-use weida_net::accept::{SessionCounter, SessionLimits, SessionPermit};
+use weida_engine::{ComponentContext, Principal, Rejection};
+use weida_net::ServerTls;
+use weida_net::accept::{Entrance, SessionCounter, SessionPermit};
 
 use crate::amqp10::Permissions;
 use crate::amqp10::codec::Role;
@@ -32,6 +33,7 @@ pub(crate) struct ListenerShared {
     pub(crate) cx: ComponentContext,
     pub(crate) acl: watch::Sender<Vec<AclRule>>,
     pub(crate) admission: Arc<Admission>,
+    pub(crate) tls: Option<ServerTls>,
     pub(crate) sessions: SessionCounter,
     pub(crate) incoming: Vec<Arc<IncomingAddress>>,
     pub(crate) outgoing: Vec<Arc<OutgoingAddress>>,
@@ -44,6 +46,42 @@ pub(crate) struct ListenerShared {
     pub(crate) termini: Option<Arc<TerminusRegistry>>,
 }
 
+impl Entrance for ListenerShared {
+    fn name(&self) -> &str {
+        &self.config.name
+    }
+
+    fn admission(&self) -> &Arc<Admission> {
+        &self.admission
+    }
+
+    fn security(&self) -> &Security {
+        self.cx.security()
+    }
+
+    fn record_refusal(&self, cause: RefusedCause, rejection: &Rejection) {
+        self.metrics.count_rejection(RefusedOp::Connect, cause);
+        self.cx.record_rejection(rejection);
+    }
+
+    fn is_proxy(&self, peer: IpAddr) -> bool {
+        self.config.options.proxy_protocol.contains(peer)
+    }
+
+    fn tls(&self) -> Option<&ServerTls> {
+        self.tls.as_ref()
+    }
+
+    /// At `max_sessions`, a connection waits among those that have not logged in.
+    async fn wait_for_room(&self) {
+        let total = self.config.max_sessions();
+        if !self.sessions.has_room(total) {
+            self.admission.record_refusal(LimitReached::Sessions);
+            self.sessions.wait_for_room(total).await;
+        }
+    }
+}
+
 impl ListenerShared {
     /// Returns the account of a login.
     pub(crate) fn account(&self, login: &Principal) -> Arc<Account> {
@@ -52,44 +90,9 @@ impl ListenerShared {
 
     /// Counts a session, unless the listener or the principal is at its limit.
     pub(crate) fn open_session(&self, principal: &Principal) -> Option<SessionPermit> {
-        let limits = SessionLimits::new(
-            self.config.max_sessions(),
-            self.admission.max_per_principal(),
-            &self.config.common.auth,
-        );
-        let limit = match self.sessions.acquire(principal, limits) {
-            Ok(permit) => return Some(permit),
-            Err(LimitReached::Principal) => {
-                let accounts = self.cx.security().accounts();
-                accounts.record_refusal(principal, Resource::Sessions);
-                LimitReached::Principal
-            }
-            Err(limit) => limit,
-        };
-        self.admission.record_refusal(limit);
-        None
-    }
-
-    /// Records a rejected connection in the metrics and the admin API.
-    pub(super) fn reject_connection(&self, peer_addr: SocketAddr, cause: RefusedCause) {
-        self.reject_login(peer_addr, cause, None, None);
-    }
-
-    /// Like [`reject_connection`](Self::reject_connection), for a failed TLS or SASL handshake.
-    pub(super) fn reject_login(
-        &self,
-        peer_addr: SocketAddr,
-        cause: RefusedCause,
-        user: Option<String>,
-        reason: Option<Reason>,
-    ) {
-        self.metrics.count_rejection(RefusedOp::Connect, cause);
-        self.cx.record_rejection(&Rejection {
-            user,
-            reason,
-            address: Some(peer_addr.to_string()),
-            ..Rejection::new(&self.config.name, RefusedOp::Connect, cause.as_str())
-        });
+        let total = self.config.max_sessions();
+        let methods = &self.config.common.auth;
+        self.sessions.open(self, total, methods, principal)
     }
 
     /// Returns the incoming address with this name, and its index.

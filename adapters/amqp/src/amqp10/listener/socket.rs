@@ -10,9 +10,13 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, Join, ReadBuf, join};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio_util::either::Either;
+use weida_net::ServerStream;
 use weida_net::accept::BoundedSocket;
 
 pub(super) type Socket = Join<QuickAck, BoundedSocket<OwnedWriteHalf>>;
+/// The socket, or TLS on top of it.
+pub(super) type Stream = Either<Socket, Box<ServerStream<Socket>>>;
 
 /// Disables both delays. The socket still works if an option cannot be set.
 pub(super) fn without_delays(stream: BoundedSocket) -> Socket {

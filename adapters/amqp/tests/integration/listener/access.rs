@@ -36,8 +36,7 @@ async fn wrong_password_and_unknown_user_fail_alike() {
     }
     let rejected = harness
         .metrics
-        .refused(RefusedOp::Connect, RefusedCause::NotAuthenticated)
-        .unwrap();
+        .refused(RefusedOp::Connect, RefusedCause::NotAuthenticated);
     assert_eq!(rejected.get(), 3);
     harness.stop().await;
 }

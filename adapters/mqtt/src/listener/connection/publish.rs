@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tracing::{debug, info};
 use weida_engine::Untrusted;
 use weida_engine::access::auth::LimitReached;
-use weida_engine::metrics::RefusedOp;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 
 use super::super::acks::PendingAck;
 use super::super::rejection::{ConnectRejection, HexCode};
@@ -20,7 +20,7 @@ use crate::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, TopicName, Utf8Bytes, Violation,
 };
 use crate::config::V3DenyAction;
-use crate::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
+use crate::metrics::{CloseCause, PublishResult};
 use crate::routes::listener::DispatchResult;
 
 /// Payloads below this are copied out of the read buffer, so that a small message that waits
@@ -69,11 +69,11 @@ impl ConnectionDriver {
             Ok(()) => self.dispatch(publish, serial, is_first),
             Err(mut rejection) => {
                 rejection.keeps_connection = self.is_bridge()
-                    || (rejection.cause == RejectionCause::NotAuthorized
+                    || (rejection.cause == RefusedCause::NotAuthorized
                         && publish.topic.is_reserved());
                 self.report_rejection(rejection, Some(&publish.topic));
                 let verdict = match rejection.cause {
-                    RejectionCause::TooLarge => self.reject_too_large(publish, serial, rejection),
+                    RefusedCause::TooLarge => self.reject_too_large(publish, serial, rejection),
                     _ => PublishVerdict::Refused(rejection),
                 };
                 (verdict, DispatchResult::default())
@@ -95,9 +95,9 @@ impl ConnectionDriver {
     ) -> Result<(), CloseReason> {
         self.server.metrics.malformed(violation.rule());
         let cause = match violation {
-            Violation::UserPropertyQuota { .. } => RejectionCause::MetaTooLarge,
-            Violation::TopicTooBig { .. } => RejectionCause::NameTooLong,
-            _ => RejectionCause::BadName,
+            Violation::UserPropertyQuota { .. } => RefusedCause::HeadersTooLarge,
+            Violation::TopicTooBig { .. } => RefusedCause::NameTooLong,
+            _ => RefusedCause::BadName,
         };
         let mut rejection = PublishRejection::new(violation.reason_code(), cause);
         rejection.keeps_connection = self.is_bridge();
@@ -158,7 +158,7 @@ impl ConnectionDriver {
         if is_skipped || publish.payload.len() > self.server.config.max_message_bytes() {
             return Err(PublishRejection::new(
                 ReasonCode::QuotaExceeded,
-                RejectionCause::TooLarge,
+                RefusedCause::TooLarge,
             ));
         }
         self.handler.sanitize(publish);
@@ -185,7 +185,7 @@ impl ConnectionDriver {
         }
         let retains = publish.retain && is_first && !self.server.mqtt().routes_only;
         if is_first && self.is_store_full_for(&publish, retains) {
-            let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
+            let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RefusedCause::Limit)
                 .with_reason(self.session.journal().refusal_reason());
             self.report_rejection(rejection, Some(&publish.topic));
             return (
@@ -208,7 +208,7 @@ impl ConnectionDriver {
                 Err(RetainedQuotaExceeded) => {
                     self.server.admission.record_refusal(LimitReached::Retained);
                     let rejection =
-                        PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
+                        PublishRejection::new(ReasonCode::QuotaExceeded, RefusedCause::Limit)
                             .with_reason("retained message limit reached");
                     self.report_rejection(rejection, Some(&publish.topic));
                     return (
@@ -409,7 +409,7 @@ impl ConnectionDriver {
 
     fn count_refused(&self, rejection: PublishRejection, qos: QoS) {
         let metrics = &self.server.metrics;
-        metrics.refused(Operation::Publish, rejection.cause).add(1);
+        metrics.refused(RefusedOp::Publish, rejection.cause).add(1);
         metrics.published_in(qos, PublishResult::Refused).add(1);
     }
 
@@ -422,7 +422,7 @@ impl ConnectionDriver {
             reason,
             ..
         } = rejection;
-        let bit = 1u32 << cause.index();
+        let bit = 1u32 << cause as usize;
         if self.logged_causes & bit == 0 {
             let record = ConnectRejection::new(code, cause);
             let topic = topic.map(TopicName::as_str);
@@ -470,7 +470,7 @@ impl ConnectionDriver {
 }
 
 fn not_authorized() -> PublishRejection {
-    PublishRejection::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
+    PublishRejection::new(ReasonCode::NotAuthorized, RefusedCause::NotAuthorized)
 }
 
 /// Copies the topic and properties, so that they do not keep the read buffer alive.

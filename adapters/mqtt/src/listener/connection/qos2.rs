@@ -1,7 +1,7 @@
 //! Incoming QoS 2 exchanges. Each packet identifier is delivered once, however often the client
 //! resends it.
 
-use weida_engine::metrics::RefusedOp;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 
 use super::super::acks::PendingAck;
 use super::super::rejection::ConnectRejection;
@@ -9,7 +9,7 @@ use super::{CloseReason, ConnectionDriver};
 use crate::broker::session::{JournalToken, Qos2State};
 use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::{Packet, PacketId, QoS, ReasonCode};
-use crate::metrics::{CloseCause, Operation, RejectionCause};
+use crate::metrics::CloseCause;
 
 /// Classification of an incoming QoS 2 PUBLISH.
 pub(super) enum Qos2Arrival {
@@ -42,9 +42,9 @@ impl ConnectionDriver {
                 let reason = ReasonCode::ReceiveMaximumExceeded;
                 self.server
                     .metrics
-                    .refused(Operation::Publish, RejectionCause::Limit)
+                    .refused(RefusedOp::Publish, RefusedCause::Limit)
                     .add(1);
-                let rejection = ConnectRejection::new(reason, RejectionCause::Limit);
+                let rejection = ConnectRejection::new(reason, RefusedCause::Limit);
                 self.server.record_rejection(
                     &self.client_handle,
                     RefusedOp::Publish,
@@ -118,9 +118,9 @@ fn verdict_of(state: Qos2State) -> PublishVerdict {
         Qos2State::Pending | Qos2State::Unconfirmed => PublishVerdict::Withheld,
         Qos2State::Rejected(code) => {
             let cause = match code {
-                ReasonCode::NotAuthorized => RejectionCause::NotAuthorized,
-                ReasonCode::TopicNameInvalid => RejectionCause::BadName,
-                _ => RejectionCause::Limit,
+                ReasonCode::NotAuthorized => RefusedCause::NotAuthorized,
+                ReasonCode::TopicNameInvalid => RefusedCause::BadName,
+                _ => RefusedCause::Limit,
             };
             PublishVerdict::Refused(PublishRejection::new(code, cause))
         }

@@ -7,7 +7,7 @@ use tracing::{debug, info};
 use weida_engine::Untrusted;
 use weida_engine::access::account::{Claim, Priority, Resource, room};
 use weida_engine::access::auth::LimitReached;
-use weida_engine::metrics::RefusedOp;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 
 use super::super::rejection::{ConnectRejection, HexCode};
 use super::{CloseReason, ConnectionDriver};
@@ -19,7 +19,6 @@ use crate::codec::{
     AckProperties, Packet, QoS, ReasonCode, RetainHandling, Suback, Subscribe, SubscribeProperties,
     Subscription, TopicFilter, Unsuback, Unsubscribe,
 };
-use crate::metrics::{Operation, RejectionCause};
 
 /// Maximum number of filters in one SUBSCRIBE.
 const MAX_FILTERS_PER_PACKET: usize = 10_000;
@@ -36,13 +35,13 @@ impl ConnectionDriver {
             let code = if index < MAX_FILTERS_PER_PACKET {
                 self.subscribe_one(&subscription, &subscribe.properties, &mut commit)
             } else {
-                Err((ReasonCode::QuotaExceeded, RejectionCause::Limit))
+                Err((ReasonCode::QuotaExceeded, RefusedCause::Limit))
             };
             let is_refused = code.is_err();
             let mut code = code.unwrap_or_else(|(code, cause)| {
                 self.server
                     .metrics
-                    .refused(Operation::Subscribe, cause)
+                    .refused(RefusedOp::Subscribe, cause)
                     .add(1);
                 self.report_filter_rejection(&subscription, code, cause);
                 if self.is_v5() {
@@ -72,7 +71,7 @@ impl ConnectionDriver {
         &mut self,
         subscription: &Subscription,
         code: ReasonCode,
-        cause: RejectionCause,
+        cause: RefusedCause,
     ) {
         let filter = subscription.filter.as_ref().ok();
         if self.logged_filters < MAX_LOGGED_FILTERS {
@@ -116,32 +115,32 @@ impl ConnectionDriver {
         subscription: &Subscription,
         properties: &SubscribeProperties,
         commit: &mut JournalToken,
-    ) -> Result<ReasonCode, (ReasonCode, RejectionCause)> {
+    ) -> Result<ReasonCode, (ReasonCode, RefusedCause)> {
         let limits = self.connection.limits();
         if let Some(code) = limits.subscription_error(subscription) {
-            return Err((code, RejectionCause::BadName));
+            return Err((code, RefusedCause::BadName));
         }
         let Ok(filter) = &subscription.filter else {
-            return Err((ReasonCode::TopicFilterInvalid, RejectionCause::BadName));
+            return Err((ReasonCode::TopicFilterInvalid, RefusedCause::BadName));
         };
         if !self.server.can_deliver {
             // No message could ever arrive: local delivery is off and no route ends here.
             return Err((
                 ReasonCode::ImplementationSpecificError,
-                RejectionCause::Unsupported,
+                RefusedCause::Unsupported,
             ));
         }
         let filtered = match self.client_handle.access().authorize_subscribe(filter) {
             SubscribeAccess::Granted => false,
             SubscribeAccess::Filtered => true,
             SubscribeAccess::Denied => {
-                return Err((ReasonCode::NotAuthorized, RejectionCause::NotAuthorized));
+                return Err((ReasonCode::NotAuthorized, RefusedCause::NotAuthorized));
             }
         };
         let exists = self.session.subscriptions().contains(filter);
         let at_limit = |key| {
             self.server.admission.record_refusal(LimitReached::Key(key));
-            (ReasonCode::QuotaExceeded, RejectionCause::Limit)
+            (ReasonCode::QuotaExceeded, RefusedCause::Limit)
         };
         let count = self.session.subscriptions().len();
         if !exists && count >= self.server.limits.max_filters_per_session.get() {
@@ -150,7 +149,7 @@ impl ConnectionDriver {
         let check = || self.check_account(filter);
         let account = self.session.account();
         if !exists && !self.server.make_room(account, Claim::Subscription, check) {
-            return Err((ReasonCode::QuotaExceeded, RejectionCause::Limit));
+            return Err((ReasonCode::QuotaExceeded, RefusedCause::Limit));
         }
         // With several logins, the account's share has ended before this limit.
         if !exists && !self.server.has_several_logins() {

@@ -11,13 +11,15 @@ use tracing::info;
 use weida_engine::Untrusted;
 use weida_engine::access::account::{Account, Claim, Priority, Resource};
 use weida_engine::access::auth::{Identity, LimitReached, Permit, Registration};
+use weida_engine::metrics::RefusedCause;
 use weida_net::TlsClient;
+use weida_net::accept::Entrance as _;
 
 use super::super::rejection::ConnectRejection;
 use super::super::stream::Stream;
 use super::Handshake;
 use crate::broker::acl::AccessDenied;
-use crate::broker::auth::{self, ClientAddr, Credentials};
+use crate::broker::auth::{self, Credentials, Proof};
 use crate::broker::session::{
     AcquireError, CommitWaiter, Cost, DisconnectPolicy, JournalToken, Session, SessionGuard,
     SessionRequest, StoreHealth,
@@ -25,7 +27,6 @@ use crate::broker::session::{
 use crate::broker::store::UndecodableSessions;
 use crate::broker::store::keys::StoredKey;
 use crate::codec::{Connect, ReasonCode, Will};
-use crate::metrics::RejectionCause;
 
 /// How long CONNACK waits for the store to commit the session.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,28 +44,28 @@ impl Handshake<'_> {
     pub(super) async fn admit(
         &mut self,
         stream: &mut Stream,
-        remote: ClientAddr,
         connect: &Connect,
         stop: &CancellationToken,
         permit: &Permit,
     ) -> Result<AcquiredSession, Option<ConnectRejection>> {
         let server = self.server;
+        let remote = self.remote;
         let reject = |reason, cause| Some(ConnectRejection::new(reason, cause));
         if stop.is_cancelled() {
             return Err(reject(
                 ReasonCode::ServerUnavailable,
-                RejectionCause::Draining,
+                RefusedCause::Draining,
             ));
         }
         let requested_id = connect.client_id.as_str();
-        let identity = self.authenticate(stream, remote, connect, permit).await?;
+        let identity = self.authenticate(stream, connect, permit).await?;
         let client = auth::client_info(&server.config, remote, requested_id);
         let checked = server.cx.security().check(&identity, client);
         checked.map_err(|revocation| Some(revocation.into()))?;
         if requested_id.len() > server.mqtt().max_client_id_bytes.get() {
             return Err(reject(
                 ReasonCode::ClientIdentifierNotValid,
-                RejectionCause::NameTooLong,
+                RefusedCause::NameTooLong,
             ));
         }
         let assigned_id = requested_id.is_empty().then(assigned_client_id);
@@ -77,7 +78,7 @@ impl Handshake<'_> {
                 AccessDenied::NoRule => Some(ConnectRejection::NOT_AUTHORIZED),
                 AccessDenied::ClientId => reject(
                     ReasonCode::ClientIdentifierNotValid,
-                    RejectionCause::NotAuthorized,
+                    RefusedCause::NotAuthorized,
                 ),
             })?;
         let mut will = connect.will.as_ref();
@@ -249,14 +250,13 @@ impl Handshake<'_> {
     async fn authenticate(
         &mut self,
         stream: &mut Stream,
-        remote: ClientAddr,
         connect: &Connect,
         permit: &Permit,
     ) -> Result<Identity, Option<ConnectRejection>> {
         #[cfg(feature = "scram")]
         if connect.properties.authentication_method.is_some() {
             // The client derives a key, which can take it as long as TLS does.
-            let exchange = Box::pin(self.authenticate_scram(stream, remote, connect));
+            let exchange = Box::pin(self.authenticate_scram(stream, connect));
             return permit.exchange_keys(exchange).await;
         }
         let server = self.server;
@@ -265,12 +265,18 @@ impl Handshake<'_> {
             user_name: connect.user_name.as_ref().map(|name| name.as_str()),
             password: connect.password.as_ref().map(|password| password.expose()),
             certificate: certificate.as_ref(),
-            from: remote,
+            from: self.remote,
             client_id: connect.client_id.as_str(),
         };
         let started_at = Instant::now();
-        let login = auth::authenticate(server.cx.security(), &server.config, credentials);
-        let identity = permit.check(login, self.client_left(stream)).await;
+        let identity = match auth::choose_proof(&server.config, credentials) {
+            Ok(Proof::Identity(identity)) => Ok(identity),
+            Ok(Proof::Password(login)) => {
+                // Boxed, so that clients without a password do not allocate its state.
+                Box::pin(server.log_in(permit, &login, self.client_left(stream))).await
+            }
+            Err(error) => Err(error),
+        };
         server
             .metrics
             .logins
@@ -305,10 +311,10 @@ impl Handshake<'_> {
             AcquireError::OtherPrincipal => {
                 server.metrics.takeovers_other.add(1);
                 let reason = ReasonCode::ClientIdentifierNotValid;
-                ConnectRejection::new(reason, RejectionCause::ClientIdInUse)
+                ConnectRejection::new(reason, RefusedCause::ClientIdInUse)
             }
             AcquireError::Busy => {
-                ConnectRejection::new(ReasonCode::ServerBusy, RejectionCause::Internal)
+                ConnectRejection::new(ReasonCode::ServerBusy, RefusedCause::Internal)
             }
             AcquireError::Limit(limit) => {
                 server.admission.record_refusal(limit);

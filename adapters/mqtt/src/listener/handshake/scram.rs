@@ -7,15 +7,15 @@ use bytes::Bytes;
 use tokio::io::AsyncWrite;
 use tokio::time::timeout_at;
 use weida_engine::access::auth::{Identity, LoginError};
+use weida_engine::metrics::RefusedCause;
 
 use super::super::rejection::ConnectRejection;
 use super::super::stream::Stream;
 use super::Handshake;
+use crate::broker::auth;
 use crate::broker::auth::scram::ScramLogin;
-use crate::broker::auth::{self, ClientAddr};
 use crate::broker::io::WriteBuffer;
 use crate::codec::{Connect, Packet, ReasonCode};
-use crate::metrics::RejectionCause;
 use crate::state::Event;
 
 impl Handshake<'_> {
@@ -23,7 +23,6 @@ impl Handshake<'_> {
     pub(super) async fn authenticate_scram(
         &mut self,
         stream: &mut Stream,
-        remote: ClientAddr,
         connect: &Connect,
     ) -> Result<Identity, Option<ConnectRejection>> {
         let server = self.server;
@@ -40,10 +39,10 @@ impl Handshake<'_> {
         let response = timeout_at(self.deadline, self.exchange_auth(stream, &auth)).await;
         let Ok(client_final) = response else {
             // Counted like any other handshake timeout.
-            server.count_rejected_connect(RejectionCause::Malformed);
+            server.count_rejected_connect(RefusedCause::Malformed);
             return Err(None);
         };
-        let client = auth::client_info(listener, remote, connect.client_id.as_str());
+        let client = auth::client_info(listener, self.remote, connect.client_id.as_str());
         let verified = login.finish(security, listener, client, &client_final?);
         let (identity, server_final) = verified.map_err(reject)?;
         let claimed = connect.user_name.as_ref().map(|name| name.as_str());

@@ -1,84 +1,86 @@
-//! The steps before CONNECT is decoded: PROXY header, connection limits, TLS and WebSocket upgrade.
+//! The steps before CONNECT is decoded: the entrance, and the WebSocket upgrade.
 
 use std::future::{pending, poll_fn};
-use std::sync::Arc;
 
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{Span, field};
 use weida_engine::access::auth::{AdmitError, Permit};
-use weida_net::ServerTls;
-use weida_net::accept::{self, ProxyError};
+use weida_engine::metrics::RefusedCause;
+use weida_net::accept::{BoundedSocket, Deadline, Entrance as _, EntranceError};
 
-use super::super::context::ServerContext;
 use super::super::rejection::ConnectRejection;
-use super::super::stream::Stream;
+use super::super::stream::{Stream, enable_quickack};
 use super::super::upgrade::upgrade;
 use super::Handshake;
 use crate::broker::auth::ClientAddr;
 use crate::codec::{Connect, ReasonCode};
-use crate::metrics::RejectionCause;
 use crate::state::Event;
 
-/// Returns the client's address and the result of its limits, or `None` if a load balancer names no
-/// client.
-pub(super) async fn admit(
-    server: &ServerContext,
-    stream: &mut Stream,
-    peer: ClientAddr,
-    deadline: Instant,
-) -> Option<(ClientAddr, Result<Permit, AdmitError>)> {
-    let (Stream::Plain(socket), ClientAddr::Net(address)) = (stream, peer) else {
-        return Some((peer, server.admission.admit(None)));
-    };
-    let proxies = &server.config.options.proxy_protocol;
-    let cause = match accept::admit(socket, address, proxies, &server.admission, deadline).await {
-        Ok(client) => return Some((ClientAddr::Net(client.address), client.permit)),
-        Err(ProxyError::Closed(_)) => return None,
-        Err(ProxyError::Malformed | ProxyError::TimedOut) => RejectionCause::Malformed,
-        Err(ProxyError::Evicted) => RejectionCause::RateLimited,
-    };
-    server.count_rejected_connect(cause);
-    None
-}
-
-/// Waits until the client has sent something, and the listener has room for its handshake.
-///
-/// The error has no cause for a client that has sent nothing, unless it was evicted.
-pub(super) async fn wait_for_turn(
-    stream: &Stream,
-    permit: &Permit,
-    deadline: Instant,
-    stop: &CancellationToken,
-) -> Result<(), Option<RejectionCause>> {
-    let turn = async {
-        match stream {
-            Stream::Plain(socket) => accept::wait_for_turn(socket, permit).await,
-            Stream::Unix(socket) => {
-                permit
-                    .wait_for_turn(socket.readable(), pending::<()>())
-                    .await
-            }
-            Stream::Tls(_) | Stream::WebSocket(_) => true,
-        }
-    };
-    let cause = tokio::select! {
-        biased;
-        has_turn = turn => {
-            if has_turn {
-                return Ok(());
-            }
-            RejectionCause::RateLimited
-        }
-        () = stop.cancelled() => RejectionCause::Draining,
-        () = sleep_until(deadline) => RejectionCause::Malformed,
-    };
-    let has_input = matches!(stream, Stream::Plain(socket) if accept::has_input(socket));
-    Err((has_input || permit.is_evicted()).then_some(cause))
-}
-
 impl Handshake<'_> {
+    /// Takes the connection through the listener's entrance. Returns `None` if it ends there.
+    pub(super) async fn enter(
+        &mut self,
+        stream: Stream,
+        stop: &CancellationToken,
+    ) -> Option<(Stream, Permit)> {
+        let server = self.server;
+        let deadline = Deadline {
+            at: self.deadline,
+            stop,
+        };
+        let (socket, peer) = match (stream, self.remote) {
+            (Stream::Plain(socket), ClientAddr::Net(peer)) => (socket, peer),
+            (Stream::Unix(socket), _) if server.tls.is_none() => {
+                Span::current().record("addr", field::display(self.remote));
+                let permit = server.admit_local(&socket, deadline).await.ok()?;
+                return Some((Stream::Unix(socket), permit));
+            }
+            _ => return None,
+        };
+        let prepare = |socket| {
+            if server.tls.is_some() {
+                enable_quickack(&socket);
+            }
+            socket
+        };
+        let client = match server.admit(socket, peer, deadline, prepare).await {
+            Ok(client) => client,
+            Err(EntranceError::OverLimit(limit, socket)) if server.tls.is_none() => {
+                let answer = timeout_at(self.deadline, self.report_limit(*socket, limit));
+                Box::pin(stop.run_until_cancelled(answer)).await;
+                return None;
+            }
+            Err(_) => return None,
+        };
+        self.remote = ClientAddr::Net(client.address);
+        self.tls = client.tls.map(Box::new);
+        let stream = match client.stream {
+            Either::Left(socket) => Stream::Plain(socket),
+            Either::Right(tls) => Stream::Tls(tls),
+        };
+        Some((stream, client.permit))
+    }
+
+    /// Sends a negative CONNACK to a client that the entrance has refused at a limit. Only a few
+    /// clients at a time get one.
+    async fn report_limit(&mut self, socket: BoundedSocket, limit: AdmitError) {
+        let Ok(_slot) = self.server.rejection_slots.try_acquire() else {
+            return;
+        };
+        let Ok(mut stream) = self.upgrade(Stream::Plain(socket)).await else {
+            return;
+        };
+        let reason = match (self.read_connect(&mut stream).await, limit) {
+            (Ok(_), AdmitError::TooFast) => ReasonCode::ConnectionRateExceeded,
+            (Ok(_), AdmitError::TooMany) => ReasonCode::QuotaExceeded,
+            (Err(Some(rejection)), _) => rejection.reason,
+            (Err(None), _) => return,
+        };
+        self.close(stream, reason).await;
+    }
+
     /// Waits until the client leaves after its CONNECT. It never does if it has sent further
     /// packets without waiting for CONNACK, because those must still be handled.
     pub(super) async fn client_left(&mut self, stream: &mut Stream) {
@@ -97,74 +99,15 @@ impl Handshake<'_> {
         }
     }
 
-    /// Performs the TLS and WebSocket handshakes, as configured. For a connection without a permit,
-    /// it also returns one of the few slots in which that can get a negative CONNACK.
-    pub(super) async fn open(
-        &mut self,
-        mut stream: Stream,
-        permit: &Result<Permit, AdmitError>,
-    ) -> Option<(Stream, Option<OwnedSemaphorePermit>)> {
-        let server = self.server;
-        let mut rejection_slot = None;
-        if let Err(error) = permit {
-            // Without TLS, a few rejected connections get a reason code. The rest are closed.
-            rejection_slot = Arc::clone(&server.rejection_slots).try_acquire_owned().ok();
-            if rejection_slot.is_none() || server.tls.is_some() {
-                server.count_rejected_connect(ConnectRejection::from(*error).cause);
-                return None;
-            }
-        }
-        if server.tls.is_some() || server.mqtt().websocket.is_some() {
-            stream.enable_quickack();
-            // Boxed, because these handshakes need more memory than all other steps.
-            stream = Box::pin(self.upgrade_transport(stream, permit.as_ref().ok())).await?;
-        }
-        Some((stream, rejection_slot))
-    }
-
-    /// Performs the TLS and WebSocket handshakes, if configured.
-    async fn upgrade_transport(
-        &mut self,
-        mut stream: Stream,
-        permit: Option<&Permit>,
-    ) -> Option<Stream> {
-        let server = self.server;
-        if let Some(tls) = &server.tls {
-            stream = self.accept_tls(tls, stream, permit).await?;
-        }
-        if let Some(rules) = &server.mqtt().websocket {
-            let max = server.config.max_packet_bytes();
-            match upgrade(stream, &mut self.read, rules, max).await {
-                Ok(upgraded) => stream = upgraded,
-                Err(cause) => {
-                    server.count_rejected_connect(cause);
-                    return None;
-                }
-            }
-        }
-        Some(stream)
-    }
-
-    async fn accept_tls(
-        &mut self,
-        tls: &ServerTls,
-        stream: Stream,
-        permit: Option<&Permit>,
-    ) -> Option<Stream> {
-        let Stream::Plain(socket) = stream else {
-            return None;
+    /// Performs the WebSocket handshake, if configured.
+    pub(super) async fn upgrade(&mut self, stream: Stream) -> Result<Stream, RefusedCause> {
+        let Some(rules) = &self.server.mqtt().websocket else {
+            return Ok(stream);
         };
-        match tls.accept_with(socket, permit).await {
-            Ok((tls, client)) => {
-                self.tls = Some(Box::new(client));
-                Some(Stream::Tls(Box::new(tls)))
-            }
-            Err(error) => {
-                info!(%error, "TLS handshake failed");
-                self.server.record_tls_failure(&error, self.remote);
-                None
-            }
-        }
+        stream.enable_quickack();
+        let max = self.server.config.max_packet_bytes();
+        // Boxed, because it needs more memory than all other steps.
+        Box::pin(upgrade(stream, &mut self.read, rules, max)).await
     }
 
     /// Reads CONNECT, buffering at most 64 KiB.
@@ -198,10 +141,10 @@ impl Handshake<'_> {
                         ReasonCode::UnsupportedProtocolVersion
                         | ReasonCode::BadAuthenticationMethod
                         | ReasonCode::QosNotSupported
-                        | ReasonCode::RetainNotSupported => RejectionCause::Unsupported,
-                        ReasonCode::PacketTooLarge => RejectionCause::TooLarge,
-                        ReasonCode::ClientIdentifierNotValid => RejectionCause::BadName,
-                        _ => RejectionCause::Malformed,
+                        | ReasonCode::RetainNotSupported => RefusedCause::Unsupported,
+                        ReasonCode::PacketTooLarge => RefusedCause::TooLarge,
+                        ReasonCode::ClientIdentifierNotValid => RefusedCause::BadName,
+                        _ => RefusedCause::Malformed,
                     };
                     return Err(Some(ConnectRejection::new(reason, cause)));
                 }
@@ -210,14 +153,13 @@ impl Handshake<'_> {
                 Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
                     return Err(Some(ConnectRejection::new(
                         ReasonCode::MalformedPacket,
-                        RejectionCause::Malformed,
+                        RefusedCause::Malformed,
                     )));
                 }
                 // The client has left between packets, as a health check does.
                 Ok(0) | Err(_) if self.read.bytes.is_empty() => return Err(None),
                 Ok(0) | Err(_) => {
-                    self.server
-                        .count_rejected_connect(RejectionCause::Malformed);
+                    self.server.count_rejected_connect(RefusedCause::Malformed);
                     return Err(None);
                 }
                 Ok(_) => {}

@@ -1,10 +1,10 @@
 //! Maps a route's acknowledgement to the reason code for an MQTT publisher.
 
+use weida_engine::metrics::RefusedCause;
 use weida_engine::{Ack, AckAction, DropCause, Outcome, Refusal};
 
 use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::ReasonCode;
-use crate::metrics::RejectionCause;
 
 /// Converts one route's result to the publisher's acknowledgement.
 pub(crate) fn verdict(ack: &Ack) -> PublishVerdict {
@@ -47,30 +47,26 @@ fn rejection(outcome: &Outcome) -> PublishVerdict {
     };
     match cause {
         DropCause::NoSubscriber | DropCause::Unroutable => PublishVerdict::NoSubscribers,
-        DropCause::BadName => {
-            rejected_verdict(ReasonCode::TopicNameInvalid, RejectionCause::BadName)
-        }
+        DropCause::BadName => rejected_verdict(ReasonCode::TopicNameInvalid, RefusedCause::BadName),
         DropCause::NameTooLong => {
-            rejected_verdict(ReasonCode::TopicNameInvalid, RejectionCause::NameTooLong)
+            rejected_verdict(ReasonCode::TopicNameInvalid, RefusedCause::NameTooLong)
         }
         DropCause::NotAuthorized => {
-            rejected_verdict(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
+            rejected_verdict(ReasonCode::NotAuthorized, RefusedCause::NotAuthorized)
         }
         DropCause::QueueFull | DropCause::StoreFull => {
-            rejected_verdict(ReasonCode::QuotaExceeded, RejectionCause::Limit)
+            rejected_verdict(ReasonCode::QuotaExceeded, RefusedCause::Limit)
         }
         DropCause::RateLimited => {
-            rejected_verdict(ReasonCode::QuotaExceeded, RejectionCause::RateLimited)
+            rejected_verdict(ReasonCode::QuotaExceeded, RefusedCause::RateLimited)
         }
-        DropCause::TooLarge => {
-            rejected_verdict(ReasonCode::QuotaExceeded, RejectionCause::TooLarge)
-        }
+        DropCause::TooLarge => rejected_verdict(ReasonCode::QuotaExceeded, RefusedCause::TooLarge),
         DropCause::HeadersTooLarge => {
-            rejected_verdict(ReasonCode::QuotaExceeded, RejectionCause::MetaTooLarge)
+            rejected_verdict(ReasonCode::QuotaExceeded, RefusedCause::HeadersTooLarge)
         }
         DropCause::BadPayload => rejected_verdict(
             ReasonCode::ImplementationSpecificError,
-            RejectionCause::Malformed,
+            RefusedCause::Malformed,
         ),
         DropCause::RefusedByDestination
         | DropCause::Expired
@@ -80,16 +76,16 @@ fn rejection(outcome: &Outcome) -> PublishVerdict {
         | DropCause::Shutdown
         | DropCause::Internal => rejected_verdict(
             ReasonCode::ImplementationSpecificError,
-            RejectionCause::Internal,
+            RefusedCause::Internal,
         ),
     }
 }
 
-pub(crate) const fn publish_rejection(code: ReasonCode, cause: RejectionCause) -> PublishRejection {
+pub(crate) const fn publish_rejection(code: ReasonCode, cause: RefusedCause) -> PublishRejection {
     PublishRejection::new(code, cause)
 }
 
-pub(crate) fn rejected_verdict(code: ReasonCode, cause: RejectionCause) -> PublishVerdict {
+pub(crate) fn rejected_verdict(code: ReasonCode, cause: RefusedCause) -> PublishVerdict {
     PublishVerdict::Refused(publish_rejection(code, cause))
 }
 

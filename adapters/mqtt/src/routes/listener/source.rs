@@ -15,6 +15,7 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout, timeout_at};
 use weida_engine::adapter::RouteStats;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
 
 use self::events::ClientEvent;
@@ -26,7 +27,7 @@ use crate::broker::session::ConnectionHandle;
 use crate::broker::verdict::{PublishRejection, PublishVerdict};
 use crate::codec::{Publish, ReasonCode};
 use crate::config::IngressRoute;
-use crate::metrics::{ListenerMetrics, Operation, PublishResult, RejectionCause};
+use crate::metrics::{ListenerMetrics, PublishResult};
 use crate::routes::headers;
 use crate::routes::requester::{RequestRoutes, Requester};
 use crate::routes::topic::MQTT;
@@ -331,7 +332,7 @@ impl SessionIngress {
                 }
                 Err(rejection) => {
                     let cause = match rejection.cause {
-                        RejectionCause::NotAuthorized => DropCause::NotAuthorized,
+                        RefusedCause::NotAuthorized => DropCause::NotAuthorized,
                         _ => DropCause::BadName,
                     };
                     input.discard(publish, &Outcome::Dropped(cause));
@@ -347,7 +348,7 @@ impl SessionIngress {
         }
         if let (Some(rejection), None) = (result.rejection, serial) {
             let metrics = &self.routes.metrics;
-            metrics.refused(Operation::Publish, rejection.cause).add(1);
+            metrics.refused(RefusedOp::Publish, rejection.cause).add(1);
         }
         result
     }
@@ -549,5 +550,5 @@ fn requester(
 }
 
 fn not_authorized() -> PublishRejection {
-    publish_rejection(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
+    publish_rejection(ReasonCode::NotAuthorized, RefusedCause::NotAuthorized)
 }

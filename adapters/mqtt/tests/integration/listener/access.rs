@@ -5,10 +5,10 @@ use std::time::Duration;
 use weida_engine::access::acl::{OnExceed, PublishRate};
 use weida_engine::config::{PerSecond, Size};
 use weida_engine::engine::RouteSettings;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{ConnectionState, MemoryRouteTable, RouteTable};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, ClientIdGlob, Config};
-use weida_mqtt::metrics::{Operation, RejectionCause};
 use weida_testkit::wait_for;
 
 use crate::listener::common::{
@@ -37,7 +37,7 @@ async fn wrong_credentials_are_refused() {
     assert_eq!(
         server
             .metrics
-            .refused(Operation::Connect, RejectionCause::NotAuthenticated)
+            .refused(RefusedOp::Connect, RefusedCause::NotAuthenticated)
             .get(),
         4
     );
@@ -75,7 +75,7 @@ async fn unauthorized_publish_is_rejected_per_message() {
     assert_eq!(
         server
             .metrics
-            .refused(Operation::Publish, RejectionCause::NotAuthorized)
+            .refused(RefusedOp::Publish, RefusedCause::NotAuthorized)
             .get(),
         2
     );

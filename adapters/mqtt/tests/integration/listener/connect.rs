@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use weida_engine::config::{Count, Time};
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_mqtt::codec::{ReasonCode, Utf8Bytes, Version};
-use weida_mqtt::metrics::{Operation, RejectionCause};
 use weida_testkit::wait_for;
 
 use crate::listener::common::log::LogCapture;
@@ -27,7 +27,7 @@ async fn idle_handshakes_do_not_block_new_clients() {
     let displaced = || {
         server
             .metrics
-            .refused(Operation::Connect, RejectionCause::RateLimited)
+            .refused(RefusedOp::Connect, RefusedCause::Limit)
             .get()
     };
     wait_for("the displaced connections are counted", || displaced() >= 2).await;
@@ -224,7 +224,7 @@ async fn connection_count_and_rate_are_limited_per_address() {
     assert_eq!(
         server
             .metrics
-            .refused(Operation::Connect, RejectionCause::RateLimited)
+            .refused(RefusedOp::Connect, RefusedCause::Limit)
             .get(),
         2
     );

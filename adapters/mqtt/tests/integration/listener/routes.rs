@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use weida_engine::config::{Count, Size};
 use weida_engine::engine::RouteSettings;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{
     AckOn, ConnectionState, DeliveryPlan, DropCause, MemoryRouteTable, Outcome, Principal, Refusal,
     RouteTable, SourceMode, Template,
@@ -12,7 +13,7 @@ use weida_engine::{
 use weida_mqtt::MQTT;
 use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode, TopicName};
 use weida_mqtt::config::SessionExpiry;
-use weida_mqtt::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
+use weida_mqtt::metrics::{CloseCause, PublishResult};
 use weida_testkit::wait_for;
 
 use crate::listener::common::{
@@ -334,7 +335,7 @@ async fn qos0_for_a_full_route_is_dropped_after_a_second() {
     assert_eq!(
         server
             .metrics
-            .refused(Operation::Publish, RejectionCause::Limit)
+            .refused(RefusedOp::Publish, RefusedCause::Limit)
             .get(),
         71
     );

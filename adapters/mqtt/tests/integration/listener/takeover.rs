@@ -8,12 +8,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout};
 use weida_engine::config::{Count, PerSecond};
 use weida_engine::engine::{RouteSettings, SpoolPlan};
-use weida_engine::metrics::LossCause;
+use weida_engine::metrics::{LossCause, RefusedCause, RefusedOp};
 use weida_engine::{
     ConnectionState, DeliveryPlan, Keeps, MemoryRouteTable, Outcome, Patience, RouteTable,
 };
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
-use weida_mqtt::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
+use weida_mqtt::metrics::{CloseCause, PublishResult};
 use weida_testkit::TIMEOUT;
 
 use crate::listener::common::log::LogCapture;
@@ -105,7 +105,7 @@ async fn other_principal_cannot_take_over_a_session() {
     assert_eq!(
         server
             .metrics
-            .refused(Operation::Connect, RejectionCause::ClientIdInUse)
+            .refused(RefusedOp::Connect, RefusedCause::ClientIdInUse)
             .get(),
         8
     );

@@ -11,12 +11,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use weida_engine::config::{ClientAuth, ServerTlsConfig};
+use weida_engine::metrics::RefusedOp;
 use weida_mqtt::codec::{
     ClientId, Connect, Decoded, Decoder, Encoder, Limits, Packet, QoS, ReasonCode, UserName,
     Version,
 };
 use weida_mqtt::config::{AuthMethod, Config, SessionExpiry, WebSocket};
-use weida_mqtt::metrics::Operation;
 use weida_testkit::wait_for;
 
 use crate::listener::common::{
@@ -227,8 +227,8 @@ async fn tls_without_client_certificates() {
         server
             .metrics
             .refused(
-                Operation::Connect,
-                weida_mqtt::metrics::RejectionCause::NotAuthenticated,
+                RefusedOp::Connect,
+                weida_engine::metrics::RefusedCause::NotAuthenticated,
             )
             .get()
             == 1

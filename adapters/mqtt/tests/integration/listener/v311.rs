@@ -1,10 +1,11 @@
 //! Behaviour specific to MQTT 3.1.1, which has no CONNACK properties or reason codes.
 
 use weida_engine::config::Count;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{MemoryRouteTable, Outcome, Refusal};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::V3DenyAction;
-use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
+use weida_mqtt::metrics::CloseCause;
 use weida_testkit::wait_for;
 
 use crate::listener::common::{TestServer, allow, config, push_route};
@@ -55,7 +56,7 @@ async fn rejected_publish_follows_v3_deny_action() {
     assert_eq!(
         server
             .metrics
-            .refused(Operation::Publish, RejectionCause::NotAuthorized)
+            .refused(RefusedOp::Publish, RefusedCause::NotAuthorized)
             .get(),
         1
     );

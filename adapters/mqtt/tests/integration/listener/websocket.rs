@@ -8,11 +8,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use weida_engine::MemoryRouteTable;
+use weida_engine::metrics::RefusedOp;
 use weida_mqtt::codec::{
     Decoded, Decoder, Encoder, Limits, Packet, PacketId, QoS, ReasonCode, Version,
 };
 use weida_mqtt::config::{Config, WebSocket};
-use weida_mqtt::metrics::{CloseCause, Operation};
+use weida_mqtt::metrics::CloseCause;
 use weida_testkit::wait_for;
 
 use crate::listener::common::{ConnectOptions, TestServer, config, password_config};
@@ -442,8 +443,8 @@ async fn cross_origin_upgrade_is_forbidden() {
         server
             .metrics
             .refused(
-                Operation::Connect,
-                weida_mqtt::metrics::RejectionCause::NotAuthorized,
+                RefusedOp::Connect,
+                weida_engine::metrics::RefusedCause::NotAuthorized,
             )
             .get()
     };

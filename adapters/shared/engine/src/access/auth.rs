@@ -1,6 +1,7 @@
 //! Authentication and admission, shared by all listeners.
 //!
-//! A listener takes these steps for each connection:
+//! A listener takes these steps for each connection, the first four through the `Entrance` of
+//! `weida-net`:
 //!
 //! | Step | Call | Defends against |
 //! | --- | --- | --- |

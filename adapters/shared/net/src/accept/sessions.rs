@@ -7,8 +7,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weida_engine::Principal;
+use weida_engine::access::account::Resource;
 use weida_engine::access::auth::{LimitReached, default_share};
 use weida_engine::config::AuthMethod;
+
+use super::entrance::Entrance;
 
 /// The limits for a new session.
 #[derive(Debug, Clone, Copy)]
@@ -19,27 +22,6 @@ pub struct SessionLimits {
     pub per_principal: usize,
     /// The most sessions of all anonymous clients.
     pub anonymous: usize,
-}
-
-impl SessionLimits {
-    /// Returns the limits of a listener with these login methods. Anonymous clients get the default
-    /// share of one login, or all sessions if no other client can log in.
-    #[must_use]
-    pub fn new(total: usize, per_principal: usize, methods: &[AuthMethod]) -> Self {
-        let has_logins = methods
-            .iter()
-            .any(|method| *method != AuthMethod::Anonymous);
-        let anonymous = if has_logins {
-            default_share(total)
-        } else {
-            total
-        };
-        Self {
-            total,
-            per_principal,
-            anonymous,
-        }
-    }
 }
 
 /// A count of open sessions.
@@ -67,6 +49,42 @@ struct Counts {
 }
 
 impl SessionCounter {
+    /// Counts one of the `total` sessions of a listener with these login methods. If the listener or
+    /// the principal is at its limit, raises the alarm for that and returns `None`.
+    ///
+    /// Anonymous clients get the default share of one login, or all sessions if no other client can
+    /// log in.
+    pub fn open(
+        &self,
+        listener: &impl Entrance,
+        total: usize,
+        methods: &[AuthMethod],
+        principal: &Principal,
+    ) -> Option<SessionPermit> {
+        let has_logins = methods
+            .iter()
+            .any(|method| *method != AuthMethod::Anonymous);
+        let limits = SessionLimits {
+            total,
+            per_principal: listener.admission().max_per_principal(),
+            anonymous: if has_logins {
+                default_share(total)
+            } else {
+                total
+            },
+        };
+        let limit = match self.acquire(principal, limits) {
+            Ok(permit) => return Some(permit),
+            Err(limit) => limit,
+        };
+        listener.admission().record_refusal(limit);
+        if limit == LimitReached::Principal {
+            let accounts = listener.security().accounts();
+            accounts.record_refusal(principal, Resource::Sessions);
+        }
+        None
+    }
+
     /// Counts a session.
     ///
     /// # Errors

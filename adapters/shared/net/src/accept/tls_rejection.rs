@@ -63,8 +63,7 @@ const ABANDONED: Reason = Reason::advised(
 );
 
 /// Returns the cause and the remedy of an error of [`ServerTls::accept`](crate::ServerTls::accept).
-#[must_use]
-pub fn tls_rejection(error: &io::Error) -> Reason {
+pub(super) fn tls_rejection(error: &io::Error) -> Reason {
     let cause = error.get_ref();
     if let Some(error) = cause.and_then(|cause| cause.downcast_ref::<rustls::Error>()) {
         return describe(error);

@@ -2,6 +2,7 @@
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
+use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -17,7 +18,7 @@ use super::BoundedSocket;
 /// Calls [`Permit::wait_for_turn`] for a TCP connection on which the client sends first.
 ///
 /// Also returns `false` if the client has closed without sending a byte, as a health check does.
-pub async fn wait_for_turn(socket: &TcpStream, permit: &Permit) -> bool {
+pub(super) async fn wait_for_turn(socket: &TcpStream, permit: &Permit) -> bool {
     let mut has_sent = false;
     // A new socket can count as readable before it has any input.
     let first_bytes = async { has_sent = matches!(socket.peek(&mut [0]).await, Ok(1..)) };
@@ -28,8 +29,7 @@ pub async fn wait_for_turn(socket: &TcpStream, permit: &Permit) -> bool {
 }
 
 /// Returns whether the socket has unread input.
-#[must_use]
-pub fn has_input(socket: &TcpStream) -> bool {
+pub(super) fn has_input(socket: &impl AsFd) -> bool {
     let peeked = SockRef::from(socket).peek(&mut [MaybeUninit::uninit()]);
     matches!(peeked, Ok(1..))
 }
@@ -56,12 +56,11 @@ async fn input_closed(socket: &TcpStream) {
 pub struct SocketWatch(Arc<BoundedSocket<OwnedWriteHalf>>);
 
 impl SocketWatch {
-    /// Returns the handle, and the stream to use in place of `socket`.
+    /// Returns the stream to use in place of `socket`. Its [writer](Join::writer) is the handle.
     #[must_use]
-    pub fn new(socket: BoundedSocket) -> (Self, Join<BoundedSocket<OwnedReadHalf>, Self>) {
+    pub fn wrap(socket: BoundedSocket) -> Join<BoundedSocket<OwnedReadHalf>, Self> {
         let (read, write) = socket.into_split();
-        let watch = Self(Arc::new(write));
-        (watch.clone(), join(read, watch))
+        join(read, Self(Arc::new(write)))
     }
 
     /// Waits until the peer has closed its half of the connection. This method is cancel safe.
@@ -117,7 +116,8 @@ mod tests {
             .await
             .unwrap();
         let socket = BoundedSocket::without_limits(listener.accept().await.unwrap().0);
-        let (watch, mut stream) = SocketWatch::new(socket);
+        let mut stream = SocketWatch::wrap(socket);
+        let watch = stream.writer().clone();
         client.write_all(&[1, 2]).await.unwrap();
         assert_eq!(stream.read_u8().await.unwrap(), 1);
         assert!(watch.input_closed().now_or_never().is_none());

@@ -129,7 +129,7 @@ impl Records {
 /// The transport below rustls.
 #[derive(Debug)]
 pub(super) struct RecordMeter<S> {
-    stream: S,
+    pub(super) stream: S,
     pub(super) memory: Arc<Mutex<TlsMemory>>,
     records: Records,
     /// A copy of [`TlsMemory::input`], which saves the lock for most reads.

@@ -31,6 +31,12 @@ pub struct ServerStream<S> {
     output: usize,
 }
 
+impl<S> ServerStream<S> {
+    pub(crate) fn socket(&self) -> &S {
+        &self.tls.get_ref().0.stream
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> ServerStream<S> {
     pub(super) fn new(mut tls: TlsStream<RecordMeter<S>>) -> Self {
         tls.get_mut().0.record_delivery();

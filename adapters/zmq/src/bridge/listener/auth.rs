@@ -72,13 +72,8 @@ impl Denial {
 
 impl From<LoginError> for Denial {
     fn from(error: LoginError) -> Self {
-        let cause = match error {
-            LoginError::Denied(_) => RefusedCause::NotAuthenticated,
-            LoginError::Banned => RefusedCause::Banned,
-            LoginError::Throttled | LoginError::Unavailable(_) => RefusedCause::Limit,
-        };
         Self {
-            cause,
+            cause: error.cause(),
             reason: error.to_reason(),
             principal: None,
         }
@@ -87,11 +82,7 @@ impl From<LoginError> for Denial {
 
 impl From<Revocation> for Denial {
     fn from(revocation: Revocation) -> Self {
-        let cause = match revocation {
-            Revocation::Revoked | Revocation::Expired => RefusedCause::NotAuthenticated,
-            Revocation::Banned | Revocation::Disconnected => RefusedCause::Banned,
-        };
-        Self::new(cause, revocation.reason())
+        LoginError::from(revocation).into()
     }
 }
 
@@ -277,7 +268,9 @@ impl ZapHandler for PeerAuthenticator {
                 Err(denial) => {
                     self.reject(&request, &denial);
                     match denial.cause {
-                        RefusedCause::Limit => ZapReply::TryLater,
+                        RefusedCause::Limit
+                        | RefusedCause::RateLimited
+                        | RefusedCause::Internal => ZapReply::TryLater,
                         _ => ZapReply::Deny,
                     }
                 }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tracing::{debug, info};
 use weida_engine::access::auth::{ClientInfo, Identity, LoginError, Revocation};
 use weida_engine::metrics::RefusedCause;
 use weida_engine::{SessionRef, Untrusted};
 use weida_net::CertificateRejected;
+use weida_net::accept::{ConnectRefusal, Entrance as _, RefusedClient};
 
 use super::Driver;
 use crate::amqp10::ClientIdentity;
@@ -31,7 +31,7 @@ pub(super) enum Interrupt {
     Upload,
 }
 
-impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
+impl Driver {
     pub(super) fn on_login(&mut self, mechanism: Box<str>, response: Bytes) {
         let client = (self.peer_addr.ip(), self.tls_identity.clone());
         let shared = Arc::clone(&self.shared);
@@ -48,18 +48,15 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             }
             Err(failed) => failed,
         };
-        let (cause, code) = match error {
-            LoginError::Denied(_) => (RefusedCause::NotAuthenticated, SaslCode::Auth),
-            LoginError::Banned => (RefusedCause::Banned, SaslCode::Auth),
-            LoginError::Throttled | LoginError::Unavailable(_) => {
-                (RefusedCause::Limit, SaslCode::SysTemp)
-            }
+        let code = match error {
+            LoginError::Denied(_) | LoginError::Banned => SaslCode::Auth,
+            LoginError::Throttled | LoginError::Unavailable(_) => SaslCode::SysTemp,
         };
-        let claimed_user = user.as_deref().map(Untrusted).map(tracing::field::debug);
-        info!(from = %self.peer_addr, claimed_user, reason = %error, "authentication failed");
-        let reason = Some(error.to_reason());
-        self.shared
-            .reject_login(self.peer_addr, cause, user, reason);
+        let client = RefusedClient {
+            user: user.as_deref(),
+            ..self.refused_client()
+        };
+        self.shared.refuse(error, client);
         self.connection.finish_login(code);
     }
 
@@ -73,10 +70,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let anonymous = || ClientIdentity::new(Identity::anonymous());
         let identity = self.identity.get_or_insert_with(anonymous).clone();
         if let Err(reason) = self.register(&identity.identity, &open.container_id) {
-            self.record_rejection(match reason {
-                Revocation::Banned | Revocation::Disconnected => RefusedCause::Banned,
-                Revocation::Revoked | Revocation::Expired => RefusedCause::NotAuthenticated,
-            });
+            self.record_rejection(reason);
             return self.close_unauthorized(reason.reason(), CloseReason::Handshake);
         }
         self.apply_acl();
@@ -196,8 +190,15 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         self.close_reason.get_or_insert(close_reason);
     }
 
-    pub(super) fn record_rejection(&self, cause: RefusedCause) {
-        self.shared.reject_connection(self.peer_addr, cause);
+    pub(super) fn record_rejection(&self, refusal: impl Into<ConnectRefusal>) {
+        self.shared.refuse(refusal, self.refused_client());
+    }
+
+    fn refused_client(&self) -> RefusedClient<'_> {
+        RefusedClient {
+            tls: self.tls.as_ref(),
+            ..RefusedClient::at(self.peer_addr)
+        }
     }
 
     /// Closes the connection with `resource-limit-exceeded`, so that the client may retry later.

@@ -1,6 +1,5 @@
 //! Responds to a client's `attach`.
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::{debug, info};
 use weida_engine::Rejection;
 use weida_engine::metrics::RefusedOp;
@@ -15,7 +14,7 @@ use crate::amqp10::listener::durable_link::RemoteUnsettled;
 use crate::amqp10::listener::pending_attach::CompletedAttach;
 use crate::amqp10::state::LinkId;
 
-impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
+impl Driver {
     pub(super) fn on_attach(&mut self, link: LinkId, attach: Box<Attach>) {
         if self.is_stopping {
             let error = ErrorBody::new(Condition::DetachForced, "the gateway is shutting down");

@@ -9,7 +9,6 @@ use std::task::Context;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, Sleep, sleep};
 use weida_engine::access::account::{Charge, Claim, Priority, Resource};
 use weida_net::TlsClient;
@@ -64,7 +63,7 @@ impl OutputRoom {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
+impl Driver {
     /// Starts to charge the connection. Returns `false` if its login has no room for it.
     pub(super) fn open_account(&mut self) -> bool {
         let Some(client) = &self.identity else {

@@ -1,6 +1,5 @@
 //! Incoming links that belong to no single route: those for replies, and the anonymous relay.
 
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{DropCause, Rejection};
@@ -21,7 +20,7 @@ pub(super) enum UnroutedLink {
     Relay,
 }
 
-impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
+impl Driver {
     /// Dispatches a delivery from a reply or relay link to its request or its route.
     pub(super) fn dispatch_unrouted(
         &mut self,

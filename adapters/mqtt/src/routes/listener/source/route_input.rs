@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
+use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{
     Ack, AckOn, AckTag, DropCause, Envelope, HeadersError, Outcome, RetainPolicy, Route,
     SourceHandle, SourceMode, Topic,
@@ -22,7 +23,6 @@ use crate::broker::session::ConnectionHandle;
 use crate::broker::session::message::Message;
 use crate::broker::verdict::PublishVerdict;
 use crate::codec::{Publish, QoS};
-use crate::metrics::{Operation, RejectionCause};
 use crate::routes::headers::{HeaderCache, MappedProperties};
 use crate::routes::requester::Requester;
 
@@ -257,7 +257,7 @@ impl RouteInput {
             let dropped = self.handle.shed(1) as u64;
             let metrics = &routes.metrics;
             metrics
-                .refused(Operation::Publish, RejectionCause::Limit)
+                .refused(RefusedOp::Publish, RefusedCause::Limit)
                 .add(dropped);
             self.waiting_qos0 = 1;
             self.poll_route(cx);

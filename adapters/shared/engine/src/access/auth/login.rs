@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::scram::Verifier;
 use super::{Guess, Identity};
 use crate::config::AuthMethod;
+use crate::metrics::RefusedCause;
 use crate::{BoxFuture, Reason};
 
 /// The facts about a connection that are known without authentication.
@@ -61,6 +62,17 @@ impl LoginError {
 
     /// The error for a forged token.
     pub const BAD_SIGNATURE: Self = Self::Denied("the token's signature is invalid");
+
+    /// Returns the cause under which every listener counts the refused client.
+    #[must_use]
+    pub const fn cause(self) -> RefusedCause {
+        match self {
+            Self::Denied(_) => RefusedCause::NotAuthenticated,
+            Self::Throttled => RefusedCause::RateLimited,
+            Self::Banned => RefusedCause::Banned,
+            Self::Unavailable(_) => RefusedCause::Internal,
+        }
+    }
 
     /// Returns a description for logs.
     #[must_use]

@@ -84,6 +84,15 @@ impl Revocation {
     }
 }
 
+impl From<Revocation> for LoginError {
+    fn from(revocation: Revocation) -> Self {
+        match revocation {
+            Revocation::Banned | Revocation::Disconnected => Self::Banned,
+            Revocation::Revoked | Revocation::Expired => Self::Denied(revocation.reason()),
+        }
+    }
+}
+
 /// A guard that keeps a connection registered with [`Security`].
 #[must_use = "the connection is no longer revoked once this is dropped"]
 pub struct Registration {
