@@ -1,9 +1,10 @@
 //! The cases that time a command, in milliseconds.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::Instant;
 use weida_compat_tests::bench_gateway;
 use weida_testkit::GatewayBuilder;
 

@@ -174,11 +174,12 @@ impl Drop for Readers {
 }
 
 fn count_values(value: &dyn Val) -> usize {
-    let count = |part: &Box<dyn Val + '_>| count_values(part.as_ref());
     if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
-        1 + map.inner().values().map(count).sum::<usize>()
+        let counts = map.inner().values().map(|part| count_values(part.as_ref()));
+        1 + counts.sum::<usize>()
     } else if let Some(list) = value.downcast_ref::<CelList<'_>>() {
-        1 + list.inner().iter().map(count).sum::<usize>()
+        let counts = list.inner().iter().map(|part| count_values(part.as_ref()));
+        1 + counts.sum::<usize>()
     } else {
         1
     }
