@@ -21,8 +21,8 @@ struct Module {
     paths: Vec<String>,
     /// The imported paths by their local name.
     imports: BTreeMap<String, String>,
-    /// The types that have an inherent `impl` block here.
-    types: Vec<String>,
+    /// The names of the items that other modules can import from here.
+    items: Vec<String>,
 }
 
 /// Turns `a::{b, c::{d, e}}` into `a::b`, `a::c::d` and `a::c::e`.
@@ -80,15 +80,19 @@ fn modules(directory: &str) -> BTreeMap<ModulePath, Module> {
         let import = Regex::new(r"\buse ([\w:{][^;]*);").unwrap();
         let not_inline = Regex::new(r"\buse [^;]*;|pub\(in [^)]*\)").unwrap();
         let inline_path = Regex::new(r"\b(?:crate|super)(?:::\w+)+").unwrap();
-        let block = Regex::new(r"(?m)^impl(?:<.*?>)? (\w+)(?:<[^{]*>)?(?: \{|\nwhere)").unwrap();
-        [import, not_inline, inline_path, block]
+        let kinds = "struct|enum|trait|type|const|static|fn";
+        let item = format!(r"(?m)^pub(?:\(.*?\))? (?:const |async )*(?:{kinds}) (\w+)");
+        [import, not_inline, inline_path, Regex::new(&item).unwrap()]
     });
-    let [import, not_inline, inline_path, block] = &*PATTERNS;
+    let [import, not_inline, inline_path, item] = &*PATTERNS;
+    let is_test = |name: &str| name == "testing" || name.ends_with("tests");
     let mut modules = BTreeMap::new();
     for file in files(directory) {
         let path = match file[directory.len() + 1..].strip_suffix(".rs") {
             Some("lib") => Vec::new(),
-            Some(name) if name != "main" && !name.starts_with("bin/") && !name.contains("test") => {
+            Some(name)
+                if name != "main" && !name.starts_with("bin/") && !name.split('/').any(is_test) =>
+            {
                 name.split('/').map(str::to_owned).collect()
             }
             _ => continue,
@@ -113,7 +117,7 @@ fn modules(directory: &str) -> BTreeMap<ModulePath, Module> {
                 .find_iter(&body)
                 .map(|found| found.as_str().to_owned()),
         );
-        let types = block
+        let items = item
             .captures_iter(&code)
             .map(|found| found[1].to_owned())
             .collect();
@@ -122,11 +126,29 @@ fn modules(directory: &str) -> BTreeMap<ModulePath, Module> {
             Module {
                 paths,
                 imports,
-                types,
+                items,
             },
         );
     }
     modules
+}
+
+/// Returns the path from which `module` imports `name`, also through the glob of a child.
+fn import_of(
+    modules: &BTreeMap<ModulePath, Module>,
+    module: &[String],
+    name: &str,
+) -> Option<String> {
+    let Module { imports, paths, .. } = modules.get(module)?;
+    let through_glob = |path: &String| {
+        let child = path.strip_suffix("::*")?.trim_start_matches("self::");
+        let found = modules.get(&[module, &[child.to_owned()]].concat())?;
+        let has_name =
+            found.items.iter().any(|item| item == name) || found.imports.contains_key(name);
+        has_name.then(|| format!("{child}::{name}"))
+    };
+    let direct = imports.get(name).cloned();
+    direct.or_else(|| paths.iter().find_map(through_glob))
 }
 
 /// Returns the module that defines `path`, through any re-exports, or `None` for another crate.
@@ -144,8 +166,8 @@ fn resolve(
             "self" => {}
             _ if modules.contains_key(&child) => current = child,
             _ if index == 0 => return None,
-            _ => match modules.get(&current)?.imports.get(segment) {
-                Some(source) if current != from => return resolve(modules, &current, source),
+            _ => match import_of(modules, &current, segment) {
+                Some(source) if current != from => return resolve(modules, &current, &source),
                 _ => break,
             },
         }
@@ -172,14 +194,6 @@ fn module_graph(directory: &str) -> ModuleGraph {
             }
         }
     }
-    // The `impl` blocks of one type may call each other.
-    let types = |root: &ModulePath| -> BTreeSet<&String> {
-        let tree = modules.iter().filter(|(path, _)| path.starts_with(root));
-        tree.flat_map(|(_, module)| &module.types).collect()
-    };
-    for (path, used) in &mut graph {
-        used.retain(|other| types(path).is_disjoint(&types(other)));
-    }
     graph
 }
 
@@ -202,10 +216,19 @@ fn sibling_modules_have_no_import_cycles() {
     assert!(
         module_graph("gateway/src")[&vec!["cli".to_owned()]].contains(&vec!["config".to_owned()])
     );
+    let mut found = BTreeMap::new();
     for directory in libraries() {
-        let cycles = cycles(module_graph(&directory));
-        assert_eq!(cycles, ModuleGraph::new(), "in {directory}");
+        found.insert(directory.clone(), cycles(module_graph(&directory)));
     }
+    found.retain(|_, cycles| !cycles.is_empty());
+    assert!(found.is_empty(), "{found:?}");
+}
+
+#[test]
+fn import_through_the_glob_of_a_parent_is_traced_to_its_file() {
+    let modules = modules("adapters/mqtt/src");
+    let found = resolve(&modules, &[], "crate::config::BrokerOptions").unwrap();
+    assert_eq!(found, ["config", "broker"]);
 }
 
 #[test]
