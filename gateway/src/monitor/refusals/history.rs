@@ -82,6 +82,17 @@ impl CauseHistory {
         samples.map(|(_, count)| count).sum()
     }
 
+    /// Removes up to `count` refusals from the last sample, and returns how many that were.
+    fn take_back(&mut self, count: u64) -> u64 {
+        let Some((_, sampled)) = self.samples.back_mut() else {
+            return 0;
+        };
+        let taken = count.min(*sampled);
+        *sampled -= taken;
+        self.samples.pop_back_if(|(_, sampled)| *sampled == 0);
+        taken
+    }
+
     fn describe(&self, count: u64) -> String {
         let noun = match self.op {
             RefusedOp::Connect => "connection",
@@ -152,6 +163,8 @@ pub(super) struct RefusalHistory {
     causes: Vec<CauseHistory>,
     /// The counters at the last sample.
     totals: HashMap<(RefusedOp, RefusedCause), u64>,
+    /// The refusals that were recorded before the last sample, but not yet counted.
+    uncounted: HashMap<(RefusedOp, RefusedCause), u64>,
     served: Option<u64>,
     streak: Option<Streak>,
     /// When each client was last refused a message or subscription, by the hash of its [`Mark`].
@@ -221,19 +234,33 @@ impl RefusalHistory {
         self.causes.get_mut(index)
     }
 
+    /// Gives the general reason to the part of a counter's `increase` that has no recorded reason.
+    fn attribute(&mut self, op: RefusedOp, cause: RefusedCause, increase: u64) {
+        let causes = self.causes.iter();
+        let causes = causes.filter(|known| known.op == op && known.cause == cause);
+        let recorded: u64 = causes.map(|known| known.unsampled).sum();
+        let uncounted = self.uncounted.remove(&(op, cause)).unwrap_or_default();
+        let increase = increase.saturating_sub(uncounted);
+        if increase == recorded {
+            return;
+        }
+        let Some(general) = self.cause(op, cause, None) else {
+            return;
+        };
+        general.unsampled += increase.saturating_sub(recorded);
+        // A listener counts a refusal and records its reason in two steps, in either order. A
+        // sample between them must not show the refusal twice.
+        let surplus = recorded.saturating_sub(increase);
+        let uncounted = surplus - general.take_back(surplus);
+        self.uncounted.insert((op, cause), uncounted);
+    }
+
     pub(super) fn sample(&mut self, sample: &Sample, now: Instant) {
         for &(op, cause, total) in &sample.totals {
             let previous = self.totals.insert((op, cause), total).unwrap_or_default();
             // A counter starts again with its component.
             let increase = total.checked_sub(previous).unwrap_or(total);
-            let recorded = self.causes.iter();
-            let recorded = recorded.filter(|known| known.op == op && known.cause == cause);
-            let rest = increase.saturating_sub(recorded.map(|known| known.unsampled).sum());
-            if rest > 0
-                && let Some(history) = self.cause(op, cause, None)
-            {
-                history.unsampled += rest;
-            }
+            self.attribute(op, cause, increase);
         }
         let mut retry_within = None;
         for history in &mut self.causes {

@@ -143,6 +143,25 @@ fn client_whose_messages_are_denied_does_not_count_as_working() {
 }
 
 #[test]
+fn sample_between_counting_and_recording_shows_a_refusal_once() {
+    for [counted_at, recorded_at] in [[1, 2], [2, 1]] {
+        let mut listener = Listener::new();
+        listener.refuse(&failed_login());
+        listener.run(4, |listener, second| {
+            if second == counted_at {
+                listener.count(RefusedOp::Connect, RefusedCause::NotAuthenticated);
+            }
+            if second == recorded_at {
+                listener.history.record(&failed_login(), listener.now);
+            }
+        });
+        let recent = listener.history.recent(listener.now);
+        assert_eq!(recent.len(), 1, "{recent:?}");
+        assert!(recent[0].message.starts_with("2 connections: wrong secret"));
+    }
+}
+
+#[test]
 fn causes_are_counted_apart_and_the_commonest_gives_the_remedy() {
     let mut listener = Listener::new();
     listener.run(70, |listener, second| {
