@@ -190,8 +190,9 @@ async fn every_protocol_names_the_mistake_and_its_remedy() {
             } else {
                 ""
             };
-            // A NATS client waits for a greeting, which most of these servers never send.
-            let timeout = if protocol == "nats" { "2s" } else { "1h" };
+            // A NATS client waits for a greeting, which these servers never send.
+            let is_silent = protocol == "nats" && ["plain", "other", "page"].contains(&mistake);
+            let timeout = if is_silent { "2s" } else { "1h" };
             config += &format!(
                 "[[broker]]\nname = '{name}'\nprotocol = '{protocol}'
                 url = '{scheme}://127.0.0.1:{port}'\nconnect_timeout = '{timeout}'

@@ -7,9 +7,17 @@ fn log_line_is_one_flat_json_object() {
     let mut gateway = BlockingGateway::run(MQTT);
     // Repeat until the call site has exceeded its rate limit and logs again.
     wait_until(|| {
-        for _ in 0..20 {
-            let mut client = gateway.client("rude");
+        // The clients do not wait for each other, or a busy machine would stay below the limit.
+        let mut clients = Vec::from_iter((0..50).map(|_| gateway.dial()));
+        for client in &mut clients {
+            // A CONNECT without a client ID.
+            client.send(0x10, b"\0\x04MQTT\x05\x02\0\0\0\0\0");
+        }
+        for client in &mut clients {
+            assert_eq!(client.receive(0x20)[1], 0);
             client.send(0, b"");
+        }
+        for client in &mut clients {
             client.receive(0xE0);
         }
         gateway
