@@ -64,6 +64,10 @@ impl PushSink<'_> {
         let pusher = &*self.pusher;
         let link = &self.link;
         loop {
+            // A write can wait for the peer without limit. The next sink takes what is behind it.
+            if state.driver.draining().is_some() {
+                state.driver.return_unsent();
+            }
             if state.driver.in_flight.is_empty() && state.expects_first_report() {
                 report_timer
                     .as_mut()
