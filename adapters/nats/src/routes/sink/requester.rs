@@ -103,6 +103,8 @@ impl Requester {
                     .drain(reason::LAME_DUCK, connection.response_timeout);
             }
             let now = Instant::now();
+            // A responder that keeps replying leaves no gap in which the driver's timer could fire.
+            self.driver.replies.expire(now);
             let unconfirmed = self.driver.in_flight.len();
             while connection.is_writable()
                 && let Some(delivery) = self.driver.next_unsent()

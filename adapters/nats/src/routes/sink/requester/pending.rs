@@ -183,7 +183,11 @@ fn end(request: PendingReply<Request>) {
             };
             request.complete(Outcome::Reply(Box::new(reply)));
         }
-        _ => request.time_out(),
+        _ if request.is_answered() => {}
+        _ => {
+            let reason = format!("request to subject {} timed out", request.data.subject);
+            request.fail(Outcome::Indeterminate, reason);
+        }
     }
 }
 
