@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::call_limit::KeyStanding;
 use super::counters::Counters;
-use crate::engine::{ConnectionState, End, RouteEnds, Shared};
+use crate::engine::{ConnectionState, End, RouteEnds, Shared, Unroutable};
 use crate::message::envelope::{Envelope, SourceMode};
 use crate::message::outcome::request_failure::RequestFailure;
 use crate::message::outcome::{DropCause, Outcome, Reason, Refusal, Reply};
@@ -180,6 +180,26 @@ impl Completer {
     #[must_use]
     pub fn resends_at(&self, delivery: &Delivery) -> Option<Instant> {
         self.ends.0.settings.reply_timeout.and(delivery.deadline)
+    }
+
+    /// Returns the [deadline](Delivery::deadline) of a delivery's reply. There is none if the route
+    /// forwards the reply, which it also does after the message has expired.
+    #[must_use]
+    pub fn reply_wanted_until(&self, delivery: &Delivery) -> Option<Instant> {
+        if self.forwards_replies() {
+            None
+        } else {
+            delivery.deadline
+        }
+    }
+
+    /// Returns whether a delivery may be sent again after it has found no subscriber.
+    pub(crate) fn may_retry_unroutable(&self, delivery: &Delivery) -> bool {
+        let settings = &self.ends.0.settings;
+        match settings.unroutable(&delivery.envelope) {
+            Unroutable::Retry | Unroutable::Filter => true,
+            Unroutable::DeadLetter | Unroutable::Drop => settings.pass_through,
+        }
     }
 
     fn complete_one(

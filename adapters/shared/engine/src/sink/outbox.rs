@@ -135,7 +135,7 @@ impl<T> Outbox<T> {
 
     /// Records the outcome of a message that was taken out, for the next [`flush`](Self::flush).
     pub fn complete(&mut self, delivery: &Delivery, outcome: Outcome) {
-        let is_retried = may_be_retried(&outcome);
+        let is_retried = may_be_retried(&self.route, delivery, &outcome);
         self.completed.push((delivery.id, outcome));
         if is_retried {
             self.return_later(delivery);
@@ -145,7 +145,7 @@ impl<T> Outbox<T> {
     /// Reports the failure of a message that was taken out. If the route may send it again, the
     /// unsent messages of its key return to the route too, because they would overtake it.
     pub fn fail(&mut self, delivery: &Delivery, outcome: Outcome, reason: impl Into<Reason>) {
-        let is_retried = may_be_retried(&outcome);
+        let is_retried = may_be_retried(&self.route, delivery, &outcome);
         self.route.fail(delivery.id, outcome, reason);
         if is_retried {
             self.return_later(delivery);
@@ -225,21 +225,22 @@ impl<T> Outbox<T> {
 }
 
 /// Returns whether the route may send a message again after this outcome.
-const fn may_be_retried(outcome: &Outcome) -> bool {
-    matches!(
-        outcome,
+fn may_be_retried(route: &Completer, delivery: &Delivery, outcome: &Outcome) -> bool {
+    match outcome {
+        Outcome::Published { copies: 0, .. }
+        | Outcome::Dropped(DropCause::NoSubscriber | DropCause::Unroutable) => {
+            route.may_retry_unroutable(delivery)
+        }
         Outcome::Unavailable
-            | Outcome::Indeterminate
-            | Outcome::Uncertain
-            | Outcome::Published { copies: 0, .. }
-            | Outcome::Dropped(
-                DropCause::NoSubscriber | DropCause::Unroutable | DropCause::Shutdown
-            )
-            | Outcome::Refused(
-                Refusal::QueueFull
-                    | Refusal::LimitExceeded(_)
-                    | Refusal::RateLimited
-                    | Refusal::UnknownEndpoint
-            )
-    )
+        | Outcome::Indeterminate
+        | Outcome::Uncertain
+        | Outcome::Dropped(DropCause::Shutdown)
+        | Outcome::Refused(
+            Refusal::QueueFull
+            | Refusal::LimitExceeded(_)
+            | Refusal::RateLimited
+            | Refusal::UnknownEndpoint,
+        ) => true,
+        _ => false,
+    }
 }

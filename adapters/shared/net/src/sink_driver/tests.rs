@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::sleep;
-use weida_engine::engine::RouteSettings;
+use weida_engine::engine::{RouteSettings, Unroutable};
 use weida_engine::sink::PendingReply;
 use weida_engine::{
     Ack, AckAction, ConnectionState, DropCause, Engine, Envelope, MemoryRouteTable, Outcome,
@@ -301,6 +301,22 @@ async fn pause_takes_back_messages_that_wait_for_the_connection() {
     rig.engine.set_paused(true);
     rig.wait().await.unwrap();
     assert_eq!(rig.engine.counters().in_flight, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unroutable_message_takes_back_later_ones_only_if_it_is_retried() {
+    for (on_unroutable, unsent) in [(Unroutable::Retry, 4), (Unroutable::DeadLetter, 5)] {
+        let mut rig = Rig::new(RouteSettings {
+            on_unroutable,
+            ..RouteSettings::default()
+        });
+        rig.push(2 * KEYS);
+        rig.wait().await.unwrap();
+        let first = rig.driver.next_unsent().unwrap();
+        let outcome = Outcome::Dropped(DropCause::Unroutable);
+        rig.driver.fail(&first, outcome, "no stream");
+        assert_eq!(rig.driver.unsent().len(), unsent, "{on_unroutable:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
