@@ -92,6 +92,7 @@ mod tests {
     use std::sync::mpsc;
 
     use tokio::sync::oneshot;
+    use tokio::task::JoinSet;
 
     use super::*;
 
@@ -101,7 +102,8 @@ mod tests {
         let (started, has_started) = oneshot::channel();
         let (finish, may_finish) = mpsc::channel::<()>();
         let progress = Arc::clone(&phase);
-        let first = tokio::spawn(Arc::clone(&phase).run(move || {
+        let mut tasks = JoinSet::new();
+        tasks.spawn(Arc::clone(&phase).run(move || {
             progress.begin(Step::Build);
             started.send(()).unwrap();
             may_finish.recv()
@@ -109,7 +111,13 @@ mod tests {
         has_started.await.unwrap();
         tokio::time::advance(TIMEOUT).await;
         assert_eq!(
-            first.await.unwrap().unwrap_err().to_string(),
+            tasks
+                .join_next()
+                .await
+                .unwrap()
+                .unwrap()
+                .unwrap_err()
+                .to_string(),
             "reload timed out after 10 s while building the listeners, brokers and routes"
         );
         assert_eq!(
