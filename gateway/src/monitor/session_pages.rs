@@ -26,30 +26,18 @@ pub(crate) enum SessionOrder {
     Bytes,
 }
 
-/// The place of a session in a list. It stays valid if the session ends, and in a newer snapshot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The place of a session in a list. It has no counters, because those keep growing.
+#[derive(Debug, Clone, Copy)]
 struct Cursor {
-    sent: Reverse<u64>,
+    position: usize,
     number: u64,
 }
 
 impl Cursor {
-    const fn of(session: &SessionInfo, order: Option<SessionOrder>) -> Self {
-        let sent = match order {
-            None => 0,
-            Some(SessionOrder::Messages) => session.sent_messages,
-            Some(SessionOrder::Bytes) => session.sent_bytes,
-        };
-        Self {
-            sent: Reverse(sent),
-            number: session.number,
-        }
-    }
-
     fn parse(text: &str) -> Option<Self> {
-        let (sent, number) = text.split_once('-')?;
+        let (position, number) = text.split_once('-')?;
         Some(Self {
-            sent: Reverse(sent.parse().ok()?),
+            position: position.parse().ok()?,
             number: number.parse().ok()?,
         })
     }
@@ -57,8 +45,18 @@ impl Cursor {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.sent.0, self.number)
+        write!(f, "{}-{}", self.position, self.number)
     }
+}
+
+/// Returns the key by which sessions are sorted.
+const fn rank(session: &SessionInfo, order: Option<SessionOrder>) -> (Reverse<u64>, u64) {
+    let sent = match order {
+        None => 0,
+        Some(SessionOrder::Messages) => session.sent_messages,
+        Some(SessionOrder::Bytes) => session.sent_bytes,
+    };
+    (Reverse(sent), session.number)
 }
 
 /// All sessions at one moment.
@@ -66,8 +64,8 @@ impl fmt::Display for Cursor {
 pub(crate) struct SessionSnapshot {
     taken_at: Instant,
     sessions: Vec<SessionInfo>,
-    /// The cursor and the index of each session, in the order of numbers, messages and bytes.
-    orders: [OnceLock<Vec<(Cursor, usize)>>; 3],
+    /// The indexes of the sessions, in the order of numbers, messages and bytes.
+    orders: [OnceLock<Vec<usize>>; 3],
 }
 
 impl SessionSnapshot {
@@ -78,20 +76,38 @@ impl SessionSnapshot {
         order: Option<SessionOrder>,
         cursor: Option<&str>,
     ) -> impl Iterator<Item = (impl fmt::Display, &SessionInfo)> {
+        let cursor = cursor.and_then(Cursor::parse);
+        let start = cursor.map_or(0, |last| self.position_after(last, order));
+        let rest = self.sorted(order).iter().enumerate().skip(start);
+        rest.map(|(position, index)| {
+            let session = &self.sessions[*index];
+            let number = session.number;
+            (Cursor { position, number }, session)
+        })
+    }
+
+    fn position_after(&self, last: Cursor, order: Option<SessionOrder>) -> usize {
+        let by_number = self.sorted(None);
+        let number = |index: &usize| self.sessions[*index].number;
+        match by_number.binary_search_by_key(&last.number, number) {
+            Ok(found) => {
+                let last = rank(&self.sessions[by_number[found]], order);
+                let is_listed = |index: &usize| rank(&self.sessions[*index], order) <= last;
+                self.sorted(order).partition_point(is_listed)
+            }
+            Err(next) if order.is_none() => next,
+            // The session has ended, so the next one has moved to its place.
+            Err(_) => last.position,
+        }
+    }
+
+    fn sorted(&self, order: Option<SessionOrder>) -> &[usize] {
         let slot = order.map_or(0, |order| order as usize + 1);
-        let sorted = self.orders[slot].get_or_init(|| {
-            let sessions = self.sessions.iter();
-            let cursors = sessions.map(|session| Cursor::of(session, order));
-            let mut sorted = Vec::from_iter(cursors.zip(0..));
-            sorted.sort_unstable();
-            sorted
-        });
-        let start = match cursor.and_then(Cursor::parse) {
-            Some(last) => sorted.partition_point(|(cursor, _)| *cursor <= last),
-            None => 0,
-        };
-        let rest = sorted[start..].iter();
-        rest.map(|(cursor, index)| (*cursor, &self.sessions[*index]))
+        self.orders[slot].get_or_init(|| {
+            let mut indexes = Vec::from_iter(0..self.sessions.len());
+            indexes.sort_by_cached_key(|index| rank(&self.sessions[*index], order));
+            indexes
+        })
     }
 }
 
@@ -170,6 +186,24 @@ mod tests {
             }
             assert_eq!(seen, expected);
             assert_eq!(listings, 1);
+        }
+    }
+
+    #[test]
+    fn sorted_list_continues_after_all_counters_have_grown() {
+        let pages = SessionPages::default();
+        let now = Instant::now();
+        let order = Some(SessionOrder::Bytes);
+        let first = pages.snapshot(true, now, || sessions(1..=4));
+        let cursor = first.after(order, None).nth(1).unwrap().0.to_string();
+        for remaining in [&[1, 2, 3, 4][..], &[1, 2, 4]] {
+            let mut grown = sessions(remaining.iter().copied());
+            for session in &mut grown {
+                session.sent_bytes += 100;
+            }
+            let second = pages.snapshot(true, now, || grown);
+            let rest = second.after(order, Some(&cursor));
+            assert!(rest.map(|(_, session)| session.number).eq([2, 1]));
         }
     }
 
