@@ -76,6 +76,8 @@ struct Handshake<'a> {
     tls: Option<Box<TlsClient>>,
     /// The unverified user name of a SCRAM exchange.
     scram_user: Option<String>,
+    /// Whether the entrance has already recorded a refusal.
+    is_refused: bool,
 }
 
 impl<'a> Handshake<'a> {
@@ -93,6 +95,14 @@ impl<'a> Handshake<'a> {
             remote,
             tls: None,
             scram_user: None,
+            is_refused: false,
+        }
+    }
+
+    /// Records that the connection ends without a CONNACK.
+    fn record_refusal(&self, cause: RefusedCause) {
+        if !self.is_refused {
+            self.server.refuse(cause, RefusedClient::at(self.remote));
         }
     }
 
@@ -104,6 +114,7 @@ impl<'a> Handshake<'a> {
     ) -> Option<(ServedConnection, AdmittedClient)> {
         let server = self.server;
         let (stream, permit) = self.enter(stream, stop).await?;
+        let remote = self.remote;
         let eviction = permit.evicted();
         // Boxed, so that a waiting connection does not hold this memory.
         let connect = Box::pin(self.connect(stream, permit, stop));
@@ -111,7 +122,7 @@ impl<'a> Handshake<'a> {
             biased;
             admitted = connect => admitted,
             () = eviction => {
-                server.count_rejected_connect(RefusedCause::Limit);
+                server.refuse(RefusedCause::Limit, RefusedClient::at(remote));
                 None
             }
         }
@@ -128,7 +139,7 @@ impl<'a> Handshake<'a> {
         let mut stream = match upgraded.unwrap_or(Err(RefusedCause::Malformed)) {
             Ok(stream) => stream,
             Err(cause) => {
-                self.server.count_rejected_connect(cause);
+                self.record_refusal(cause);
                 return None;
             }
         };
@@ -136,7 +147,7 @@ impl<'a> Handshake<'a> {
             biased;
             () = stop.cancelled() => {
                 // A client that is still in its handshake at shutdown gets no response.
-                self.server.count_rejected_connect(RefusedCause::Draining);
+                self.record_refusal(RefusedCause::Draining);
                 return None;
             }
             read = timeout_at(self.deadline, self.read_connect(&mut stream)) => match read {
@@ -146,7 +157,7 @@ impl<'a> Handshake<'a> {
                     return None;
                 }
                 Err(_) => {
-                    self.server.count_rejected_connect(RefusedCause::Malformed);
+                    self.record_refusal(RefusedCause::Malformed);
                     return None;
                 }
             },

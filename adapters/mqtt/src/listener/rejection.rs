@@ -60,7 +60,7 @@ impl Entrance for ServerContext {
     }
 
     fn record_refusal(&self, cause: RefusedCause, rejection: &Rejection) {
-        self.count_rejected_connect(cause);
+        self.metrics.refused(RefusedOp::Connect, cause).add(1);
         self.cx.record_rejection(rejection);
     }
 
@@ -74,11 +74,6 @@ impl Entrance for ServerContext {
 }
 
 impl ServerContext {
-    /// Counts a connection that did not become a session.
-    pub(crate) fn count_rejected_connect(&self, cause: RefusedCause) {
-        self.metrics.refused(RefusedOp::Connect, cause).add(1);
-    }
-
     /// Records a rejected operation of a connected client for the admin API.
     pub(super) fn record_rejection(
         &self,

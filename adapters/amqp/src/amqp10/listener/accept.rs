@@ -8,7 +8,9 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, field, info, info_span};
-use weida_net::accept::{AcceptLimits, AcceptLoop, BoundedSocket, Deadline, Entrance as _};
+use weida_net::accept::{
+    AcceptLimits, AcceptLoop, BoundedSocket, Deadline, Entrance as _, EntranceError,
+};
 
 use super::connection::Driver;
 use super::shared::ListenerShared;
@@ -67,6 +69,8 @@ async fn run_connection(
         Ok(client) => {
             Box::pin(Driver::new(Arc::clone(&shared), client, deadline.at).run(&stop, drain))
         }
+        // Only connections within the limits count as opened.
+        Err(EntranceError::OverLimit(..)) => return,
         Err(_) => {
             shared.metrics.closed(CloseReason::Handshake).inc();
             return;

@@ -39,7 +39,7 @@ impl Handshake<'_> {
         let response = timeout_at(self.deadline, self.exchange_auth(stream, &auth)).await;
         let Ok(client_final) = response else {
             // Counted like any other handshake timeout.
-            server.count_rejected_connect(RefusedCause::Malformed);
+            self.record_refusal(RefusedCause::Malformed);
             return Err(None);
         };
         let client = auth::client_info(listener, self.remote, connect.client_id.as_str());

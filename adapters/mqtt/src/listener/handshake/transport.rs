@@ -66,6 +66,7 @@ impl Handshake<'_> {
     /// Sends a negative CONNACK to a client that the entrance has refused at a limit. Only a few
     /// clients at a time get one.
     async fn report_limit(&mut self, socket: BoundedSocket, limit: AdmitError) {
+        self.is_refused = true;
         let Ok(_slot) = self.server.rejection_slots.try_acquire() else {
             return;
         };
@@ -159,7 +160,7 @@ impl Handshake<'_> {
                 // The client has left between packets, as a health check does.
                 Ok(0) | Err(_) if self.read.bytes.is_empty() => return Err(None),
                 Ok(0) | Err(_) => {
-                    self.server.count_rejected_connect(RefusedCause::Malformed);
+                    self.record_refusal(RefusedCause::Malformed);
                     return Err(None);
                 }
                 Ok(_) => {}

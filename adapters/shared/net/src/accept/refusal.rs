@@ -64,22 +64,33 @@ impl ConnectRefusal {
         let key = certificate.map(|certificate| HEXLOWER.encode(certificate.spki_sha256()));
         let subject = certificate.and_then(ClientCertificate::subject);
         let untrusted = |text| field::debug(Untrusted(text));
-        // The span of a connection would repeat the listener and the address.
-        info!(
-            parent: None,
-            listener,
-            addr = client.address.as_ref().map(field::display),
-            cause = self.cause.as_str(),
-            code = client.response.as_ref().map(field::display),
-            reason = self.reason.as_deref(),
-            error = client.error.map(field::display),
-            principal = client.principal.map(field::display),
-            claimed_user = client.user.map(untrusted),
-            claimed_id = client.client_id.map(untrusted),
-            certificate_key = key.map(|hex| field::display(format!("sha256:{hex}"))),
-            certificate_subject = subject.map(untrusted),
-            "connect refused"
-        );
+        macro_rules! log {
+            () => {
+                // The span of a connection would repeat the listener and the address.
+                info!(
+                    parent: None,
+                    listener,
+                    addr = client.address.as_ref().map(field::display),
+                    cause = self.cause.as_str(),
+                    code = client.response.as_ref().map(field::display),
+                    reason = self.reason.as_deref(),
+                    error = client.error.map(field::display),
+                    principal = client.principal.map(field::display),
+                    claimed_user = client.user.map(untrusted),
+                    claimed_id = client.client_id.map(untrusted),
+                    certificate_key = key.map(|hex| field::display(format!("sha256:{hex}"))),
+                    certificate_subject = subject.map(untrusted),
+                    "connect refused"
+                )
+            };
+        }
+        // The log's rate is limited for each call site. With one of their own, failed logins are
+        // not hidden by a client that keeps reconnecting at a limit.
+        match self.cause {
+            RefusedCause::NotAuthenticated if client.user.is_some() => log!(),
+            RefusedCause::Limit | RefusedCause::RateLimited => log!(),
+            _ => log!(),
+        }
     }
 
     pub(super) fn into_rejection(self, listener: &str, client: RefusedClient<'_>) -> Rejection {
