@@ -118,6 +118,8 @@ const PLACES: &[(&str, &[Reason])] = &[
         "adapters/shared/engine/src/engine/state/timers.rs",
         &[SenderSaidSo, OperatorSaidSo, LiveData, Tick, Request],
     ),
+    ("adapters/shared/engine/src/sink/replies.rs", &[Request]),
+    ("adapters/mqtt/src/broker/replies.rs", &[Request]),
     (
         "adapters/mqtt/src/broker/router/retained.rs",
         &[SenderSaidSo],
@@ -134,20 +136,16 @@ const PLACES: &[(&str, &[Reason])] = &[
         "adapters/mqtt/src/listener/handshake/authorize.rs",
         &[NoRoom],
     ),
-    ("adapters/mqtt/src/routes/client/requests.rs", &[Request]),
     (
         "adapters/mqtt/src/routes/listener/source.rs",
         &[LiveData, NoRoom],
-    ),
-    (
-        "adapters/nats/src/routes/sink/requester/pending.rs",
-        &[Request],
     ),
     ("adapters/nats/src/state/pending.rs", NO_MESSAGE),
     ("adapters/weida/src/listener/memory.rs", NO_MESSAGE),
     ("adapters/weida/src/routes/queue/room.rs", &[NoRoom]),
     ("adapters/weida/src/routes/source/pull.rs", NO_MESSAGE),
     ("gateway/src/monitor/alarms/past/alarms.rs", NO_MESSAGE),
+    ("gateway/src/monitor/session_pages.rs", NO_MESSAGE),
     (
         "gateway/src/storage/dead_letter/expendable.rs",
         &[NoRoom, OperatorSaidSo],
