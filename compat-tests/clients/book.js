@@ -13,7 +13,7 @@ const TIMEOUT_MS = 60_000;
 
 /** Search terms, each with the page of its first result. */
 const FIRST_RESULTS = {
-  failover: "operations/failover.html",
+  failover: "operations/scaling.html",
   Kafka: "guides/protocols/kafka.html",
   InfluxDB: "cookbook.html",
   MQTT: "guides/protocols/mqtt.html",
