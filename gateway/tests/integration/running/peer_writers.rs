@@ -306,6 +306,20 @@ async fn message_of_a_peer_outlasts_the_ticks_at_the_path_of_a_timer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn backlog_of_a_site_does_not_become_ticks_when_a_timer_is_the_first_writer() {
+    let when = "when = 'topic == \"plant.7\"'";
+    let timer = "[[route]]\nname = 'clock'\nfrom = { every = '1s' }\nto = { weida = '/plant' }";
+    let hub = gateway(&Program::new().key, when).await;
+    let site = site_of(&hub).await;
+    send_from_device(&site, "plant/7", b"1").await;
+    wait_until_received(&hub, "archive", 1).await;
+    hub.reload_with(when, &format!("{when}\n{timer}")).await;
+    wait_until_received(&hub, "clock", 4).await;
+    let mut archive = archive(&hub).await;
+    assert_eq!(archive.acknowledge_next(TOPIC_AT_READER).await, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tap_of_a_path_names_a_stopped_writer_and_ignores_past_failures() {
     let routes = format!("{WRITER}\ntransform = 'json.temp'");
     let gateway = gateway(&Program::new().key, &routes).await;

@@ -68,9 +68,14 @@ impl RouteSettings {
     }
 
     /// Returns whether a message is a tick, which the next one replaces. A route whose path has only
-    /// timers left may still have the messages of former writers.
+    /// timers left may still have the messages of former writers, or those that peers pushed straight
+    /// into it.
     pub(crate) fn is_tick(&self, envelope: &Envelope) -> bool {
-        self.tick_period.is_some() && !self.is_protected(envelope) && !envelope.is_best_effort()
+        let is_from_peer = envelope.peer.is_some() || envelope.stored_peer_id.is_some();
+        self.tick_period.is_some()
+            && !is_from_peer
+            && !self.is_protected(envelope)
+            && !envelope.is_best_effort()
     }
 
     /// Returns the guarantee that this route passes to the readers of its path with a message.
