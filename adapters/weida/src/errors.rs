@@ -55,7 +55,10 @@ pub(crate) const fn remedy_for_code(code: u64) -> Option<&'static str> {
         codes::UNKNOWN_ENDPOINT => {
             Some("Add a route for this path at the peer, or correct the path.")
         }
-        codes::UNSUPPORTED => Some("Give the routes at both ends of the path the same `pattern`."),
+        codes::UNSUPPORTED => Some(
+            "Give the routes at both ends of the path the same `pattern`. To push where the peer's \
+             routes publish, its ACL must name the path in `publish`.",
+        ),
         codes::LIMIT_EXCEEDED => Some(
             "Merge routes with a wider `topic`, or spread them over more paths. A hub serves 256 \
              routes of one gateway, and 32 of them at one path.",

@@ -110,8 +110,8 @@ pub struct RouteOptions {
     /// excluded, unless a prefix sets a part of them aside.
     pub reply_prefix: OneOrMany<String>,
     /// The timeout of one attempt of an idempotent request. Also the time after which the route's
-    /// status reports a destination that does not respond. The default is 2 s, or 30 s for a broker
-    /// that syncs to disk before it confirms.
+    /// status reports a destination that does not respond. The default is 2 s, or 30 s with
+    /// `reply.to` and for a broker that syncs to disk before it confirms.
     pub attempt_timeout: Option<Time<1, HOUR>>,
     /// The delays between retries.
     pub retry: Retry,
