@@ -6,9 +6,9 @@
 //!
 //! | Step | Result | Needs |
 //! | --- | --- | --- |
-//! | [`read`] | a draft of each route, which together form the [`graph`] | the tables |
-//! | [`resolve`] | each route's guarantee, names and expressions | the routes that feed it |
-//! | [`planner`] | each route's [`RouteConfig`] | all routes |
+//! | `read` | a draft of each route, which together form the `graph` | the tables |
+//! | `resolve` | each route's guarantee, names and expressions | the routes that feed it |
+//! | `planner` | each route's [`RouteConfig`] | all routes |
 
 mod bridges;
 pub(crate) mod budget;
