@@ -171,6 +171,8 @@ impl SourceHandle {
             Some(collect(&mut engine.lock()))
         } else {
             engine.update(|shared, now| {
+                let settings = &self.ends.0.settings;
+                shared.core.protect_late(&mut active.pushed, settings);
                 shared.core.append_to_backlog(id, &mut active.pushed, now);
                 collect(shared)
             })

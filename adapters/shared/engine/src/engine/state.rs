@@ -66,6 +66,7 @@ mod dispatch;
 mod entry;
 mod evidence;
 mod failures;
+mod first_writer;
 mod head_of_line;
 mod history;
 mod isolate;
@@ -428,6 +429,7 @@ impl RouteCore {
             settings.ordering = settings.ordering.max(self.settings.ordering);
         }
         let old = std::mem::replace(&mut self.settings, settings);
+        self.protect_taken(&old);
         let new = &self.settings;
         self.shares.configure(new);
         self.spool_policy.configure(new.spool, new.can_spool);

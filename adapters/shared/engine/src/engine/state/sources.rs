@@ -102,6 +102,11 @@ impl Sources {
         self.slab.iter().map(|(_, source)| source)
     }
 
+    /// Returns the backlogs, for changes that affect neither their size nor their senders.
+    pub(super) fn backlogs_mut(&mut self) -> impl Iterator<Item = &mut VecDeque<PendingMessage>> {
+        self.slab.iter_mut().map(|(_, source)| &mut source.backlog)
+    }
+
     /// Returns the sources that have a backlog.
     pub(super) fn blocked(&self) -> impl ExactSizeIterator<Item = &Source> {
         self.blocked.iter().map(|id| &self.slab[*id])
