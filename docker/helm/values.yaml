@@ -108,8 +108,8 @@ cluster:
       requests: { cpu: 100m, memory: 256Mi }
 
 # Runs independent gateways behind HAProxy, which picks one by the MQTT client ID; see
-# docs/operations/scaling.md. `ports` must have one named `mqtt`. The chart runs no broker for a
-# fleet.
+# docs/operations/scaling.md. `ports` must have one named `mqtt`. The chart runs no broker for
+# them.
 fleet:
   enabled: false
   replicas: 3              # the number of gateways; changing it moves devices
