@@ -5,8 +5,8 @@
 mod kafka;
 
 use crate::common::contract::checks::{
-    bad_message, failover_if_unreachable, lost_connection, one_slow_worker, outage, pause,
-    poison_message,
+    bad_message, failover_if_unreachable, late_reply, lost_connection, one_slow_worker, outage,
+    pause, poison_message,
 };
 use crate::common::contract::{NO_ACKS, NO_CALLS, ONE_URL, contract};
 
@@ -24,6 +24,11 @@ contract! {
         postgres: NO_CALLS,
         kafka: NO_CALLS,
         zmq: "the peer is a PULL socket, and the route times out ZeroMQ requests like those of NATS",
+    }.
+    late_reply: mqtt, amqp091, amqp10, nats, http, weida; except {
+        postgres: NO_CALLS,
+        kafka: NO_CALLS,
+        zmq: "the peer is a PULL socket",
     }.
     failover_if_unreachable: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq; except {
         weida: ONE_URL,

@@ -9,6 +9,7 @@ use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use socket2::Socket;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use weida_engine::metrics::RouteState;
 use weida_gateway::monitor::ReloadResult;
 use weida_testkit::{TestCa, TestCert, eventually, free_address};
@@ -233,20 +234,48 @@ pub(crate) async fn unanswered_message(peer: &dyn Peer) {
     server.expect(&gateway, &MESSAGES, 0).await;
 }
 
-/// A server with one worker gets through a backlog. It can answer ten calls within the timeout, and
-/// also runs those that have timed out.
-pub(crate) async fn one_slow_worker(peer: &dyn Peer) {
+/// Starts a route that calls the peer, and waits `timeout` for each reply.
+async fn start_calling(peer: &dyn Peer, timeout: &str) -> (Server, InProcessGateway) {
     let (server, mut gateway) = start(peer).await;
-    let time_per_call = Duration::from_millis(20);
-    server.script.set_time_per_call(time_per_call).await;
     let url = peer.url(&server.address.to_string(), false);
-    let (route_keys, broker_keys) = peer.call_keys(&url, "200ms");
+    let (route_keys, broker_keys) = peer.call_keys(&url, timeout);
     let config = gateway
         .config()
         .replace(&peer.route_keys(&url), &route_keys);
     gateway.set_config(&format!("{config}\n{broker_keys}"));
     let result = gateway.reload().await;
     assert!(matches!(result, ReloadResult::Applied { .. }), "{result:?}");
+    (server, gateway)
+}
+
+/// A reply is forwarded although its message has expired in the meantime, because the call has run.
+pub(crate) async fn late_reply(peer: &dyn Peer) {
+    let (server, mut gateway) = start_calling(peer, "5m").await;
+    // On a busy machine, a message can expire before it is sent. The next one then lives longer.
+    let mut lifetime = Duration::from_millis(100);
+    for sent in 1.. {
+        server.script.set_time_per_call(3 * lifetime).await;
+        let calls_before = server.script.calls();
+        gateway.send_expiring(&["a1"], Some(Instant::now() + lifetime));
+        let has_ended = || {
+            let counters = gateway.counters();
+            counters.delivered + counters.dropped.total() == sent
+        };
+        gateway.wait_for("the end of the call", has_ended).await;
+        if server.script.calls() > calls_before {
+            break;
+        }
+        lifetime *= 2;
+    }
+    assert_eq!(gateway.counters().delivered, 1);
+}
+
+/// A server with one worker gets through a backlog. It can answer ten calls within the timeout, and
+/// also runs those that have timed out.
+pub(crate) async fn one_slow_worker(peer: &dyn Peer) {
+    let (server, mut gateway) = start_calling(peer, "200ms").await;
+    let time_per_call = Duration::from_millis(20);
+    server.script.set_time_per_call(time_per_call).await;
 
     let backlog = Vec::from_iter(('a'..='z').chain('A'..='Z').map(String::from));
     gateway.send(&Vec::from_iter(backlog.iter().map(String::as_str)));

@@ -151,10 +151,16 @@ impl InProcessGateway {
 
     /// Passes messages to the route. The first letter of a payload is its topic.
     pub(crate) fn send(&mut self, payloads: &[&str]) {
+        self.send_expiring(payloads, None);
+    }
+
+    /// Like [`send`](Self::send), for messages whose sender has set an expiry.
+    pub(crate) fn send_expiring(&mut self, payloads: &[&str], expires_at: Option<Instant>) {
         for &payload in payloads {
             let topic = Topic::new(&MQTT, &payload[..1]);
             let mut envelope = Envelope::new(topic, payload.to_owned().into(), Instant::now());
             envelope.source_mode = SourceMode::Redelivers;
+            envelope.expires_at = expires_at;
             self.source.push(Some(0), envelope);
         }
         // One poll admits them. The checks read the route's counters instead of the acknowledgements.

@@ -63,6 +63,7 @@ struct State {
     login: Login,
     credential: Option<Vec<u8>>,
     denied_logins: usize,
+    calls: usize,
     received: Vec<(String, Answer)>,
     connections: CancellationToken,
     sockets: Vec<Weak<Socket>>,
@@ -95,6 +96,11 @@ impl Script {
 
     pub(crate) fn denied_logins(&self) -> usize {
         self.state.lock().denied_logins
+    }
+
+    /// Returns the number of calls that have reached the worker or its queue.
+    pub(crate) fn calls(&self) -> usize {
+        self.state.lock().calls
     }
 
     /// Returns the sockets of the open TCP connections. Holding one keeps it open.
@@ -143,6 +149,7 @@ impl Script {
 
     /// Waits until the worker has run this call, after all earlier ones.
     pub(crate) async fn work(&self) {
+        self.state.lock().calls += 1;
         let time = self.worker.lock().await;
         if !time.is_zero() {
             tokio::time::sleep(*time).await;

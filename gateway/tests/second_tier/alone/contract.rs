@@ -36,6 +36,11 @@ contract! {
         kafka: NO_CALLS,
         zmq: "the peer is a PULL socket, and the route times out ZeroMQ requests like those of NATS",
     }.
+    late_reply: mqtt, amqp091, amqp10, nats, http, weida; except {
+        postgres: NO_CALLS,
+        kafka: NO_CALLS,
+        zmq: "the peer is a PULL socket",
+    }.
     dead_connection: mqtt, amqp091, amqp10, nats, postgres, kafka, http, zmq; except {
         weida: NO_TCP,
     }.

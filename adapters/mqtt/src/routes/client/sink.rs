@@ -499,10 +499,11 @@ impl BrokerSinks {
         if !sink.config.awaits_replies() || delivery.envelope.is_one_way {
             return None;
         }
-        let deadline = reply_deadline(&sink.config.route, delivery.deadline, now);
+        let deadline = reply_deadline(&sink.handle, &sink.config.route, delivery.deadline, now);
         // A later subscriber could not reply in time.
         publish.retain = false;
-        publish.properties.message.message_expiry_secs = Some(seconds_left(deadline, now));
+        let expires_at = delivery.deadline.unwrap_or(deadline);
+        publish.properties.message.message_expiry_secs = Some(seconds_left(expires_at, now));
         Some(requests.open(publish, sink.handle.completer(), delivery.id, deadline))
     }
 

@@ -661,7 +661,8 @@ impl Egress {
 
     /// Publishes a request. The first valid reply completes it.
     fn request(&mut self, delivery: &Delivery, mut publish: Publish, now: Instant) {
-        let deadline = reply_deadline(&self.config.route, delivery.deadline, now);
+        let deadline = reply_deadline(&self.sink, &self.config.route, delivery.deadline, now);
+        let expires_at = delivery.deadline.unwrap_or(deadline);
         publish.qos = QoS::AtLeastOnce;
         // A later subscriber could not reply any more.
         publish.retain = false;
@@ -671,7 +672,7 @@ impl Egress {
             let message: &mut MessageProperties = &mut publish.properties.message;
             message.response_topic = Some(response_topic);
             message.correlation_data = Some(correlation.clone());
-            message.message_expiry_secs = Some(seconds_left(deadline, now));
+            message.message_expiry_secs = Some(seconds_left(expires_at, now));
             let mut receivers = Vec::new();
             let publication = PublishContext {
                 receivers: Some(&mut receivers),

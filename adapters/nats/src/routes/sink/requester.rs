@@ -103,8 +103,6 @@ impl Requester {
                     .drain(reason::LAME_DUCK, connection.response_timeout);
             }
             let now = Instant::now();
-            // A responder that keeps replying leaves no gap in which the driver's timer could fire.
-            self.driver.replies.expire(now);
             let unconfirmed = self.driver.in_flight.len();
             while connection.is_writable()
                 && let Some(delivery) = self.driver.next_unsent()
@@ -180,7 +178,7 @@ impl Requester {
         now: Instant,
     ) -> Result<Option<Published>, (Outcome, String)> {
         let envelope = &*delivery.envelope;
-        let deadline = reply_deadline(&self.route, delivery.deadline, now);
+        let deadline = reply_deadline(&self.sink, &self.route, delivery.deadline, now);
         let (mut subject, mut headers) = self.encoder.encode(envelope)?;
         let (mut expected, window) = Expected::new(self.policy, envelope.accepts_several_replies);
         let mut payload = &envelope.payload[..];

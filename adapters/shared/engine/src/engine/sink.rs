@@ -182,17 +182,6 @@ impl Completer {
         self.ends.0.settings.reply_timeout.and(delivery.deadline)
     }
 
-    /// Returns the [deadline](Delivery::deadline) of a delivery's reply. There is none if the route
-    /// forwards the reply, which it also does after the message has expired.
-    #[must_use]
-    pub fn reply_wanted_until(&self, delivery: &Delivery) -> Option<Instant> {
-        if self.forwards_replies() {
-            None
-        } else {
-            delivery.deadline
-        }
-    }
-
     /// Returns whether a delivery may be sent again after it has found no subscriber.
     pub(crate) fn may_retry_unroutable(&self, delivery: &Delivery) -> bool {
         let settings = &self.ends.0.settings;

@@ -20,11 +20,22 @@ const MIN_SWEEP_AT: usize = 256;
 /// The number by which a reply names its request.
 pub type RequestId = u128;
 
-/// Returns when a request that is sent `now` stops waiting for its reply. `deadline` is that of its
-/// [`Delivery`](crate::Delivery).
+/// Returns when a request that `sink` sends `now` stops waiting for its reply.
+///
+/// `deadline` is that of its [`Delivery`](crate::Delivery). It does not apply if the route
+/// [forwards the reply](Completer::forwards_replies), which is still wanted after the message has
+/// expired, because the call has run.
 #[must_use]
-pub fn reply_deadline(route: &Route, deadline: Option<Instant>, now: Instant) -> Instant {
-    deadline.unwrap_or_else(|| now + route.timeout.unwrap_or(DEFAULT_TIMEOUT))
+pub fn reply_deadline(
+    sink: &Completer,
+    route: &Route,
+    deadline: Option<Instant>,
+    now: Instant,
+) -> Instant {
+    match deadline {
+        Some(deadline) if !sink.forwards_replies() => deadline,
+        Some(_) | None => now + route.timeout.unwrap_or(DEFAULT_TIMEOUT),
+    }
 }
 
 /// Returns the reply to a request whose destination only confirms it, with `confirmation`.

@@ -9,8 +9,10 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use weida::{Acknowledgement, Error, IncomingTransfer, Requester, StopReason, TransferMeta};
+use weida_engine::sink::reply_deadline;
 use weida_engine::{
-    Completer, ConnectionState, Delivery, Envelope, Level, Outcome, Refusal, Reply, SinkHandle,
+    Completer, ConnectionState, Delivery, Envelope, Level, Outcome, Refusal, Reply, Route,
+    SinkHandle,
 };
 
 use super::BATCH;
@@ -36,6 +38,7 @@ impl RequestSink<'_> {
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut encoder = MetadataEncoder::new(self.route.spec());
         let context = ExchangeContext {
+            route: &self.route.spec().route,
             requester: &self.requester,
             link: &self.link,
             url: &self.url,
@@ -74,6 +77,7 @@ impl RequestSink<'_> {
 
 /// The state that the exchanges of one sink share.
 struct ExchangeContext<'a> {
+    route: &'a Route,
     requester: &'a Requester,
     link: &'a LinkState,
     url: &'a str,
@@ -85,9 +89,14 @@ impl ExchangeContext<'_> {
     /// Sends one request and completes its delivery. Dropping the future cancels the request at the
     /// replier.
     async fn run(&self, delivery: Delivery, meta: TransferMeta) {
+        let mut deadline = delivery.deadline;
+        if self.route.expects_reply(&delivery.envelope) {
+            let now = Instant::now();
+            deadline = Some(reply_deadline(&self.sink, self.route, deadline, now));
+        }
         let abandoned = async {
             loop {
-                match delivery.deadline {
+                match deadline {
                     Some(at) if at <= Instant::now() + CANCEL_CHECK_INTERVAL => {
                         return sleep_until(at).await;
                     }

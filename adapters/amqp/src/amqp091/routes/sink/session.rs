@@ -199,7 +199,7 @@ impl<'a> PublishSession<'a> {
             && !delivery.envelope.is_one_way
         {
             let id = replies.address(&mut message.properties);
-            let deadline = reply_deadline(&config.route, handle.reply_wanted_until(&delivery), now);
+            let deadline = reply_deadline(handle, &config.route, delivery.deadline, now);
             let request = PendingReply::new(handle.completer(), delivery.id, deadline, ());
             self.driver.replies.insert(id, request);
             awaits_reply = true;

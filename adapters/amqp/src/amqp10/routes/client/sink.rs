@@ -352,11 +352,7 @@ impl SendingLink<'_> {
             && !envelope.is_one_way
         {
             let id = address_request(&mut message, address);
-            let deadline = reply_deadline(
-                &config.route,
-                writer.sink.reply_wanted_until(&delivery),
-                now,
-            );
+            let deadline = reply_deadline(&writer.sink, &config.route, delivery.deadline, now);
             let max_bytes = config.route.max_message_bytes;
             let request =
                 PendingReply::new(writer.sink.completer(), delivery.id, deadline, max_bytes);

@@ -603,7 +603,7 @@ impl OutgoingAddress {
     ) -> Option<Bytes> {
         let mut request = Self::build_message(delivery, now)?;
         if let DeliveryOwner::Route { id, .. } = delivery.owner {
-            let deadline = reply_deadline(&self.config.route, None, now);
+            let deadline = reply_deadline(&self.completer, &self.config.route, None, now);
             let pending = PendingReply::new(self.completer.clone(), id, deadline, max_reply_bytes);
             let request_id = requests.register(&mut request, pending, now);
             delivery.request = Some((Arc::clone(requests), request_id));

@@ -136,8 +136,8 @@ impl DealerSink {
             };
             return sink.handle.fail(delivery.id, outcome, error.to_string());
         }
-        let wanted_until = sink.handle.reply_wanted_until(delivery);
-        let deadline = reply_deadline(&sink.config.route, wanted_until, Instant::now());
+        let now = Instant::now();
+        let deadline = reply_deadline(&sink.handle, &sink.config.route, delivery.deadline, now);
         let request = Request {
             route: Arc::clone(&sink.config),
             envelope,
