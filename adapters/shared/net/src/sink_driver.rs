@@ -91,9 +91,9 @@ impl<T, R> SinkDriver<T, R> {
         }));
     }
 
-    /// Reports the recorded outcomes at once. The future then waits until the route has added up to
-    /// `max` unsent messages, a pause has taken the unsent ones back, a drain has begun, a request
-    /// has expired, or it is `wake_at`.
+    /// Reports the recorded outcomes and expires requests at once. The future then waits until the
+    /// route has added up to `max` unsent messages, a pause has taken the unsent ones back, a drain
+    /// has begun, a request has expired, or it is `wake_at`.
     ///
     /// # Errors
     /// Returns the cause of a drain whose deadline has passed.
@@ -106,11 +106,16 @@ impl<T, R> SinkDriver<T, R> {
         max: usize,
         wake_at: Option<Instant>,
     ) -> impl Future<Output = Result<(), Disconnect>> {
-        // A `select!` does not poll the future if an earlier branch is ready.
+        // A `select!` does not poll the future while an earlier branch is ready, as it is for as
+        // long as a responder keeps replying.
         self.outbox.flush();
+        let reply_deadline = self.replies.next_deadline();
+        if reply_deadline.is_some() {
+            self.replies.expire(Instant::now());
+        }
         async move {
             let drain_deadline = self.drain.as_ref().and_then(|drain| drain.deadline);
-            let deadlines = [drain_deadline, self.replies.next_deadline(), wake_at];
+            let deadlines = [drain_deadline, reply_deadline, wake_at];
             let timer = async {
                 match deadlines.into_iter().flatten().min() {
                     Some(deadline) => self.timer.sleep_until(deadline).await,

@@ -375,6 +375,20 @@ async fn request_times_out_at_its_deadline_and_holds_up_a_drain_until_then() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn request_times_out_while_the_connection_is_always_ready() {
+    let mut rig = Rig::without_retries();
+    let request = rig.request(Instant::now() + SECOND).await;
+    rig.driver.replies.insert(1, request);
+    sleep(SECOND).await;
+    tokio::select! {
+        biased;
+        () = std::future::ready(()) => {}
+        _ = rig.driver.wait(&mut rig.handle, 1, None) => {}
+    }
+    assert_eq!(rig.outcomes(), [Outcome::Indeterminate]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_newest_answered_requests_get_later_replies() {
     let mut rig = Rig::without_retries();
     let mut replies = PendingReplies::with_max_answered(1);
