@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -35,14 +36,13 @@ pub(crate) struct SendOptions {
 
 /// An event of a [`LinkSender`].
 pub(crate) enum SenderEvent<T> {
-    /// Messages have left the outbox.
-    Sent,
+    /// A block has left the outbox, and the messages with these numbers have begun.
+    Sent(Range<u64>),
     /// The receiver has read a further part of a large message.
     Progress,
-    /// The receiver has finished with these messages.
-    Settled(Vec<T>, Verdict),
-    /// The first answer to a request comes with its token.
-    Answered(Answer, Option<T>),
+    /// The receiver has finished with the messages that have these numbers and tokens.
+    Settled(Range<u64>, Vec<T>, Verdict),
+    Answered(Answer),
     /// See [`Frame::Resync`].
     Resync(u64),
     Filters(Vec<Filter>),
@@ -139,9 +139,14 @@ impl<T> LinkSender<T> {
         self.outbox.is_empty() && self.unsettled.is_empty()
     }
 
-    /// Stops waiting for the results of the sent messages for which `keep` returns false.
-    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
-        self.unsettled.retain(|_, token| keep(token));
+    /// Takes out the tokens among `numbers` for which `is_taken` returns true.
+    pub(crate) fn take_sent(
+        &mut self,
+        numbers: Range<u64>,
+        is_taken: impl Fn(&T) -> bool,
+    ) -> impl Iterator<Item = (u64, T)> {
+        self.unsettled
+            .extract_if(numbers, move |_, token| is_taken(token))
     }
 
     /// Removes the messages that have not begun, and returns their tokens.
@@ -167,7 +172,9 @@ impl<T> LinkSender<T> {
                     return Poll::Ready(Ok(event));
                 }
             }
-            self.poll_send(cx).map(|()| Ok(SenderEvent::Sent))
+            let first = self.next_number;
+            ready!(self.poll_send(cx));
+            Poll::Ready(Ok(SenderEvent::Sent(first..self.next_number)))
         })
         .await
     }
@@ -221,15 +228,10 @@ impl<T> LinkSender<T> {
                 count,
                 verdict,
             } => {
-                let mut tokens = Vec::new();
-                while let Some((&number, _)) = self
-                    .unsettled
-                    .range(first..first.saturating_add(count))
-                    .next()
-                {
-                    tokens.extend(self.unsettled.remove(&number));
-                }
-                Some(SenderEvent::Settled(tokens, verdict))
+                let numbers = first..first.saturating_add(count);
+                let settled = self.take_sent(numbers.clone(), |_| true);
+                let tokens = settled.map(|(_, token)| token).collect();
+                Some(SenderEvent::Settled(numbers, tokens, verdict))
             }
             Frame::Window { read, size } => {
                 // More than the line holds would only queue in the transport, where no small
@@ -263,7 +265,6 @@ impl<T> LinkSender<T> {
         answer
             .reply
             .take_if(|reply| arrived.is_too_large || reply.payload.len() > max_bytes);
-        let token = self.unsettled.remove(&answer.number);
-        Ok(Some(SenderEvent::Answered(answer, token)))
+        Ok(Some(SenderEvent::Answered(answer)))
     }
 }

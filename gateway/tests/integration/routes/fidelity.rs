@@ -181,6 +181,42 @@ async fn hub_sends_requests_over_the_connection_of_a_site() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn call_to_another_gateway_keeps_the_reply_to_an_expired_message() {
+    let hub = TestTopology::start(&format!(
+        "[[route]]\nname = 'r'\ntimeout = '5m'\nto.listener = 'mqtt'
+         from = {{ weida = '/r', pattern = 'reply' }}{ANY_PEER}"
+    ))
+    .await;
+    let mut sink = hub.sink("r");
+    let route = site_route(
+        &hub,
+        "r",
+        "reply.to.weida = '/replies'\nattempt_timeout = '5m'",
+    );
+    let site = TestTopology::start(&route.replace("push", "request")).await;
+    site.wait_connected("r").await;
+    // On a busy machine, a message can expire on its way. The next one then lives longer.
+    let mut lifetime = Duration::from_millis(100);
+    let (call, outcome) = loop {
+        let mut call = message("plant.1", "open");
+        call.expires_at = Some(call.received_at + lifetime);
+        let mut outcome = Box::pin(site.send("r", call));
+        tokio::select! {
+            biased;
+            call = sink.next() => break (call, outcome),
+            _ = &mut outcome => lifetime *= 2,
+        }
+    };
+    tokio::time::sleep(3 * lifetime).await;
+    call.settle(Outcome::Reply(Box::new(Reply {
+        payload: "opened".into(),
+        ..Reply::default()
+    })));
+    outcome.await;
+    assert_eq!(site.counters("r").delivered, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_replies_survive_a_reload_at_either_end() {
     let requests = |address: &str, timeout: u64| {
         format!(

@@ -4,6 +4,7 @@
 //! then stays in the table as *answered*, and later replies pass directly to the source.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::pending;
 use std::iter::once;
 use std::time::Duration;
 
@@ -160,6 +161,12 @@ impl<T> PendingReplies<T> {
         self.len() == 0
     }
 
+    /// Returns whether a request that has its first reply may get more.
+    #[must_use]
+    pub fn has_answered(&self) -> bool {
+        !self.answered.is_empty()
+    }
+
     /// Returns whether a drain can end, because no route waits for a reply. This locks the routes.
     #[must_use]
     pub fn is_idle(&self) -> bool {
@@ -222,6 +229,21 @@ impl<T> PendingReplies<T> {
             self.remove(self.answered[0]);
         }
         true
+    }
+
+    /// Waits until the requester of the oldest answered request stops reading, and removes that
+    /// request. This is for a sink whose drain waits for later replies.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn remove_abandoned(&mut self) {
+        let Some(&oldest) = self.answered.front() else {
+            return pending().await;
+        };
+        if let Some(sender) = &self.requests[&oldest].later_replies {
+            sender.closed().await;
+        }
+        self.remove(oldest);
     }
 
     /// Returns when [`expire`](Self::expire) must be called next.

@@ -389,6 +389,20 @@ async fn request_times_out_while_the_connection_is_always_ready() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn answered_request_ends_when_its_requester_stops_reading() {
+    let mut rig = Rig::without_retries();
+    let mut replies = PendingReplies::with_max_answered(1);
+    replies.insert(1, rig.request(Instant::now() + SECOND).await);
+    assert!(replies.forward(1, Reply::default()));
+    let requester = rig.outcomes();
+    assert!(replies.remove_abandoned().now_or_never().is_none());
+    assert!(replies.has_answered());
+    drop(requester);
+    replies.remove_abandoned().await;
+    assert!(!replies.has_answered());
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_newest_answered_requests_get_later_replies() {
     let mut rig = Rig::without_retries();
     let mut replies = PendingReplies::with_max_answered(1);

@@ -129,7 +129,7 @@ async fn advance(
     if matches!(event, SenderEvent::Progress) {
         served.lease.consumers.lock().progress_at = Instant::now();
     }
-    let SenderEvent::Settled(messages, verdict) = event else {
+    let SenderEvent::Settled(_, messages, verdict) = event else {
         return Ok(());
     };
     for (result, expires_at) in messages {

@@ -1,19 +1,18 @@
 //! Sends a route's messages or requests on one link stream, and completes their deliveries.
 
-use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::sync::watch;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
+use tokio::time::Instant;
 use tracing::debug;
 use weida::codes;
 use weida_engine::engine::SendMode;
-use weida_engine::{
-    AckOn, Completer, Delivery, DeliveryId, Level, Outcome, Refusal, Reply, ReplyQueues,
-    ReplySender,
-};
+use weida_engine::sink::{PendingReplies, PendingReply, RequestId, reply_deadline};
+use weida_engine::{AckOn, Completer, Delivery, DeliveryId, Level, Outcome, Refusal, Reply};
+use weida_net::DeadlineTimer;
 
 use crate::config::SinkConfig;
 use crate::errors::{EXPIRED, SendFailure};
@@ -27,8 +26,8 @@ use crate::routes::topic::destination_topic;
 /// The most deliveries that are taken at once.
 const BATCH: usize = 256;
 
-/// Interval between checks for requests that their senders have given up.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// The most answered requests that get later replies. No sink of the peer keeps more open.
+const MAX_ANSWERED: usize = 1024;
 
 /// How long a closed sink waits for the results of messages. The route sends them again after that.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,10 +64,9 @@ pub(super) struct Deliveries {
     destination: String,
     ack_on: AckOn,
     buffer: BytesMut,
-    reply_queues: ReplyQueues,
-    /// The requests that may get more replies, by number, with their deadlines.
-    answered: HashMap<u64, (ReplySender, Option<Instant>)>,
-    sweep: Interval,
+    /// The requests that have been sent, by number.
+    replies: PendingReplies<Pending>,
+    timer: DeadlineTimer,
 }
 
 impl Deliveries {
@@ -87,8 +85,6 @@ impl Deliveries {
                 .is_request
                 .then(|| route.max_message_bytes()),
         };
-        let mut sweep = interval(SWEEP_INTERVAL);
-        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             sender: LinkSender::new(stream, options),
             route: Arc::clone(route),
@@ -97,9 +93,8 @@ impl Deliveries {
             destination: config.weida.clone(),
             ack_on: route.spec().sink_route().ack_on,
             buffer: BytesMut::new(),
-            reply_queues: ReplyQueues::default(),
-            answered: HashMap::new(),
-            sweep,
+            replies: PendingReplies::with_max_answered(MAX_ANSWERED),
+            timer: DeadlineTimer::default(),
         }
     }
 
@@ -113,7 +108,8 @@ impl Deliveries {
     }
 
     pub(super) fn is_below(&self, pending: usize, unsent_bytes: usize) -> bool {
-        self.sender.pending() < pending && self.sender.unsent_bytes() < unsent_bytes
+        self.sender.pending() + self.replies.len() < pending
+            && self.sender.unsent_bytes() < unsent_bytes
     }
 
     /// Returns how long the last deliveries may take.
@@ -125,12 +121,12 @@ impl Deliveries {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.sender.is_idle()
+        self.sender.is_idle() && self.replies.is_idle()
     }
 
     /// Returns whether a request that has its first reply may get more.
     pub(super) fn awaits_later_replies(&self) -> bool {
-        !self.answered.is_empty()
+        self.replies.has_answered()
     }
 
     pub(super) fn send(&mut self, frame: &Frame) {
@@ -184,21 +180,50 @@ impl Deliveries {
                 }
             }
         }
-        let has_requests = self.is_request() && !(self.is_idle() && self.answered.is_empty());
+        let deadline = self.replies.next_deadline();
+        let expiry = async {
+            self.timer.sleep_until(deadline?).await;
+            deadline
+        };
         tokio::select! {
             biased;
             Ok(()) = self.modes.changed() => {}
-            _ = self.sweep.tick(), if has_requests => self.forget_abandoned(),
+            Some(now) = expiry => self.replies.expire(now),
+            () = self.replies.remove_abandoned() => {}
             event = self.sender.next() => match event? {
-                SenderEvent::Settled(messages, verdict) => self.settle(messages, verdict),
-                SenderEvent::Answered(answer, request) => self.answer(answer, request),
+                SenderEvent::Sent(numbers) if self.is_request() => self.open_requests(numbers),
+                SenderEvent::Settled(numbers, mut messages, verdict) => {
+                    messages.extend(self.take_requests(numbers));
+                    self.settle(messages, verdict);
+                }
+                SenderEvent::Answered(answer) => self.answer(answer),
                 SenderEvent::Resync(token) => return Ok(Some(Notice::Resync(token))),
                 SenderEvent::Retire => return Ok(Some(Notice::Retire)),
                 SenderEvent::Progress => self.sink.report_progress(),
-                SenderEvent::Sent | SenderEvent::Filters(_) => {}
+                SenderEvent::Sent(_) | SenderEvent::Filters(_) => {}
             },
         }
         Ok(None)
+    }
+
+    /// Moves the requests among the messages that have just been sent to the table of replies.
+    fn open_requests(&mut self, numbers: Range<u64>) {
+        let route = &self.route.spec().route;
+        let now = Instant::now();
+        for (number, sent) in self.sender.take_sent(numbers, |sent| sent.is_request) {
+            let deadline = reply_deadline(&self.sink, route, sent.deadline, now);
+            let request = PendingReply::new(self.sink.clone(), sent.id, deadline, sent);
+            self.replies.insert(number.into(), request);
+        }
+    }
+
+    /// Takes out the requests among `numbers` that have no reply.
+    fn take_requests(&mut self, numbers: Range<u64>) -> Vec<Pending> {
+        let ids = RequestId::from(numbers.start)..RequestId::from(numbers.end);
+        let open = self.replies.iter().map(|(id, _)| id);
+        let taken = Vec::from_iter(open.filter(|id| ids.contains(id)));
+        let requests = taken.into_iter().filter_map(|id| self.replies.remove(id));
+        requests.map(|request| request.data).collect()
     }
 
     fn settle(&mut self, messages: Vec<Pending>, verdict: Verdict) {
@@ -253,52 +278,33 @@ impl Deliveries {
         }
     }
 
-    fn answer(&mut self, answer: Answer, request: Option<Pending>) {
-        match (request, answer.reply) {
-            (Some(request), Some(mut reply)) => {
-                if !answer.is_last {
-                    self.answered.insert(
-                        answer.number,
-                        (self.reply_queues.open(&mut reply), request.deadline),
-                    );
-                }
-                self.sink.complete([(request.id, Outcome::Reply(reply))]);
-            }
-            (Some(request), None) => self.fail(
-                request.id,
-                SendFailure::refused(Refusal::TooLarge, "the reply is too large"),
-            ),
-            (None, Some(reply)) => {
-                if let Some((replies, _)) = self.answered.get(&answer.number)
-                    && !replies.send(*reply)
-                {
+    fn answer(&mut self, answer: Answer) {
+        let number = RequestId::from(answer.number);
+        let Some(request) = self.replies.get_mut(number) else {
+            return;
+        };
+        let id = request.data.id;
+        let is_first = !request.is_answered();
+        let is_last = answer.is_last || (is_first && answer.reply.is_none());
+        match answer.reply {
+            Some(reply) if is_first && is_last => self.sink.complete([(id, Outcome::Reply(reply))]),
+            Some(reply) => {
+                if !self.replies.forward(number, *reply) {
                     debug!(
                         url = self.destination.as_str(),
                         "additional reply dropped: the requester is too slow"
                     );
                 }
             }
-            (None, None) => {}
-        }
-        if answer.is_last {
-            self.answered.remove(&answer.number);
-        }
-    }
-
-    fn forget_abandoned(&mut self) {
-        let now = Instant::now();
-        self.answered
-            .retain(|_, (replies, deadline)| !replies.is_closed() && *deadline > Some(now));
-        self.sender.retain(|request| {
-            if request.deadline.is_some_and(|deadline| deadline <= now) {
-                let failure = SendFailure::Final(
-                    Outcome::Indeterminate,
-                    "the peer did not reply in time".into(),
-                );
-                failure.complete(&self.sink, request.id, &self.destination);
+            None if is_first => {
+                let failure = SendFailure::refused(Refusal::TooLarge, "the reply is too large");
+                self.fail(id, failure);
             }
-            self.sink.is_pending(request.id)
-        });
+            None => {}
+        }
+        if is_last {
+            self.replies.remove(number);
+        }
     }
 
     fn fail(&self, id: DeliveryId, failure: SendFailure) {
@@ -316,8 +322,10 @@ impl Deliveries {
 
     /// Returns the unfinished deliveries to the route, and closes the stream. `end` is `None` if
     /// this side ends it. Returns whether a message may be lost for good.
-    pub(super) async fn finish(self, end: Option<StreamEnd>, code: RefusalCode) -> bool {
+    pub(super) async fn finish(mut self, end: Option<StreamEnd>, code: RefusalCode) -> bool {
+        let requests = self.take_requests(0..u64::MAX);
         let (stream, mut sent, mut undelivered) = self.sender.into_parts();
+        sent.extend(requests);
         if let Some(StreamEnd::Closed(_)) = end {
             undelivered.append(&mut sent);
         }

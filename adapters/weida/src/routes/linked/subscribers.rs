@@ -316,7 +316,7 @@ impl Subscribers {
                 () = subscriber.missed_state.notified(), if has_caught_up => self.request_resync(),
                 event = sender.next() => match event {
                     Ok(SenderEvent::Filters(filters)) => *subscriber.filters.lock() = filters,
-                    Ok(SenderEvent::Settled(arrived, Ok(_))) => self.sent.confirm(arrived),
+                    Ok(SenderEvent::Settled(_, arrived, Ok(_))) => self.sent.confirm(arrived),
                     Ok(SenderEvent::Resync(token)) => {
                         *subscriber.resync.lock() = Some(token);
                         self.request_resync();
