@@ -11,11 +11,13 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
 use weida_engine::access::acl::{AclClient, Permissions};
 use weida_engine::access::auth::{ClientInfo, Identity, Login, LoginError};
+use weida_engine::access::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::adapter::clients::{Activity, SentCounter};
 use weida_engine::config::AuthMethod;
 use weida_engine::metrics::RefusedCause;
 use weida_engine::{Principal, Reason, SessionRef, remedy};
-use weida_net::accept::{ConnectRefusal, Entrance as _, RefusedClient};
+use weida_net::TlsClient;
+use weida_net::accept::Entrance as _;
 
 use super::connection::Connection;
 use super::server::Settings;
@@ -244,7 +246,7 @@ impl Connection {
         let client = RefusedClient {
             principal,
             user: user.filter(|user| !user.is_empty()),
-            tls: self.tls.as_ref(),
+            certificate: self.tls.as_ref().and_then(TlsClient::logged_certificate),
             response: Some(status.to_string()),
             ..RefusedClient::at(self.address)
         };

@@ -16,9 +16,10 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug};
 use weida_engine::access::auth::Permit;
+use weida_engine::access::refusal::RefusedClient;
 use weida_engine::metrics::RefusedCause;
 use weida_net::TlsClient;
-use weida_net::accept::{Entrance as _, RefusedClient};
+use weida_net::accept::Entrance as _;
 
 use self::authorize::AcquiredSession;
 use self::teardown::{AdmittedClient, ServedClient, SessionGaugeGuard};
@@ -249,7 +250,7 @@ impl<'a> Handshake<'a> {
         let client = RefusedClient {
             user: self.scram_user.as_deref().or(user),
             client_id: connect.map(|connect| connect.client_id.as_str()),
-            tls: self.tls.as_deref(),
+            certificate: self.tls.as_deref().and_then(TlsClient::logged_certificate),
             response: Some(HexCode(rejection.reason).to_string()),
             ..RefusedClient::at(self.remote)
         };

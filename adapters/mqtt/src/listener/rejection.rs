@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weida_engine::access::auth::{Admission, LoginError, Revocation, Security};
+use weida_engine::access::refusal::ConnectRefusal;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{Reason, Rejection, Untrusted};
 use weida_net::ServerTls;
-use weida_net::accept::{ConnectRefusal, Entrance};
+use weida_net::accept::Entrance;
 
 use super::context::ServerContext;
 use crate::broker::session::ConnectionHandle;

@@ -3,4 +3,5 @@
 pub mod account;
 pub mod acl;
 pub mod auth;
+pub mod refusal;
 pub mod sockets;

@@ -11,7 +11,6 @@ mod entrance;
 mod proxy_client;
 mod proxy_header;
 mod proxy_protocol;
-mod refusal;
 mod sessions;
 mod socket;
 mod tls_rejection;
@@ -29,7 +28,6 @@ use weida_engine::access::sockets::SocketLimits;
 
 pub use self::entrance::{Client, Deadline, Entrance, EntranceError};
 pub use self::proxy_protocol::ProxyProtocol;
-pub use self::refusal::{ConnectRefusal, RefusedClient};
 pub use self::sessions::{SessionCounter, SessionLimits, SessionPermit};
 pub use self::socket::BoundedSocket;
 pub use self::turn::SocketWatch;

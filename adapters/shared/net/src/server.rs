@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
+use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::server::danger::ClientCertVerifier;
@@ -20,6 +21,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tracing::error;
 use weida_engine::access::account::Account;
 use weida_engine::access::auth::Permit;
+use weida_engine::access::refusal::LoggedCertificate;
 use weida_engine::config::ServerTlsConfig;
 
 pub(crate) use self::memory::HelloTooLong;
@@ -286,6 +288,16 @@ impl TlsClient {
     #[must_use]
     pub fn certificate(&self) -> Option<ClientCertificate> {
         ClientCertificate::parse(self.chain.first()?)
+    }
+
+    /// Describes the client's certificate for the log of a refusal, if it has presented one.
+    #[must_use]
+    pub fn logged_certificate(&self) -> Option<LoggedCertificate> {
+        let certificate = self.certificate()?;
+        Some(LoggedCertificate {
+            key: format!("sha256:{}", HEXLOWER.encode(certificate.spki_sha256())),
+            subject: certificate.subject().map(str::to_owned),
+        })
     }
 
     /// Returns the SHA-256 of the client's certificate, if it has presented one.

@@ -29,11 +29,11 @@ use weida_engine::Rejection;
 use weida_engine::access::auth::{
     Admission, AdmitError, Identity, Login, LoginError, Permit, Security,
 };
+use weida_engine::access::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::metrics::RefusedCause;
 
 use super::BoundedSocket;
 use super::proxy_client::{ProxyError, read_client};
-use super::refusal::{ConnectRefusal, RefusedClient};
 use super::tls_rejection::tls_rejection;
 use super::turn::{has_input, wait_for_turn};
 use crate::{ServerStream, ServerTls, TlsClient};
@@ -156,8 +156,7 @@ pub trait Entrance: Sync {
     /// Logs and counts a refused connection, and shows it in the admin API.
     fn refuse(&self, refusal: impl Into<ConnectRefusal>, client: RefusedClient<'_>) {
         let refusal = refusal.into();
-        refusal.log(self.name(), &client);
-        self.record_refusal(refusal.cause, &refusal.into_rejection(self.name(), client));
+        self.record_refusal(refusal.cause, &refusal.report(self.name(), client));
     }
 }
 

@@ -12,15 +12,14 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use tokio::time::timeout;
-use tracing::info;
 use weida_engine::access::account::Resource;
 use weida_engine::access::auth::{
     ClientInfo, Identity, InputMeter, LimitReached, Login, LoginError, Permit, Registration,
-    Revocation,
 };
+use weida_engine::access::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::access::sockets::SocketBuffers;
-use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{BoxFuture, Principal, Reason, Rejection, Untrusted};
+use weida_engine::metrics::RefusedCause;
+use weida_engine::{BoxFuture, Principal, Reason};
 
 use super::acl::Permissions;
 use super::gate::{EndSignal, PeerLogin, SocketGate};
@@ -55,34 +54,22 @@ pub(crate) struct PeerAuthenticator {
 
 /// The reason for rejecting a peer in the handshake.
 struct Denial {
-    cause: RefusedCause,
-    reason: Reason,
+    refusal: ConnectRefusal,
     principal: Option<Principal>,
 }
 
 impl Denial {
-    const fn new(cause: RefusedCause, reason: &'static str) -> Self {
-        Self {
-            cause,
-            reason: Reason::new(reason),
-            principal: None,
-        }
+    fn new(cause: RefusedCause, reason: &'static str) -> Self {
+        ConnectRefusal::new(cause, Reason::new(reason)).into()
     }
 }
 
-impl From<LoginError> for Denial {
-    fn from(error: LoginError) -> Self {
+impl<T: Into<ConnectRefusal>> From<T> for Denial {
+    fn from(refusal: T) -> Self {
         Self {
-            cause: error.cause(),
-            reason: error.to_reason(),
+            refusal: refusal.into(),
             principal: None,
         }
-    }
-}
-
-impl From<Revocation> for Denial {
-    fn from(revocation: Revocation) -> Self {
-        LoginError::from(revocation).into()
     }
 }
 
@@ -224,32 +211,22 @@ impl PeerAuthenticator {
         }
     }
 
-    fn reject(&self, request: &ZapRequest, denial: &Denial) {
+    fn reject(&self, request: &ZapRequest, denial: Denial) {
         let user = match &request.credentials {
-            Credentials::Plain { user, .. } => Some(String::from_utf8_lossy(user).into_owned()),
+            Credentials::Plain { user, .. } => Some(String::from_utf8_lossy(user)),
             Credentials::Null | Credentials::Curve(_) => None,
         };
-        let listener = &*self.gate.settings.name;
-        let cause = denial.cause.as_str();
-        info!(
-            listener,
-            cause,
-            reason = &*denial.reason,
-            principal = denial.principal.as_ref().map(tracing::field::display),
-            claimed_user = user.as_deref().map(Untrusted).map(tracing::field::debug),
-            claimed_id = ?Untrusted(&request.identity.escape_ascii().to_string()),
-            addr = request.address,
-            "connect refused"
-        );
-        let rejection = Rejection {
-            principal: denial.principal.as_ref().map(ToString::to_string),
-            user,
-            client_id: client_id(&request.identity),
+        let client_id = client_id(&request.identity);
+        let client = RefusedClient {
             address: self.remote.map(|remote| remote.to_string()),
-            reason: Some(denial.reason.clone()).filter(|reason| reason.remedy().is_some()),
-            ..Rejection::new(listener, RefusedOp::Connect, cause)
+            principal: denial.principal.as_ref(),
+            user: user.as_deref(),
+            client_id: client_id.as_deref(),
+            ..RefusedClient::default()
         };
-        self.gate.record_rejection(denial.cause, &rejection);
+        let cause = denial.refusal.cause;
+        let rejection = denial.refusal.report(&self.gate.settings.name, client);
+        self.gate.record_rejection(cause, &rejection);
     }
 }
 
@@ -266,8 +243,9 @@ impl ZapHandler for PeerAuthenticator {
                 Ok(principal) if principal.is_anonymous() => ZapReply::accept(""),
                 Ok(principal) => ZapReply::accept(principal.as_str()),
                 Err(denial) => {
-                    self.reject(&request, &denial);
-                    match denial.cause {
+                    let cause = denial.refusal.cause;
+                    self.reject(&request, denial);
+                    match cause {
                         RefusedCause::Limit
                         | RefusedCause::RateLimited
                         | RefusedCause::Internal => ZapReply::TryLater,

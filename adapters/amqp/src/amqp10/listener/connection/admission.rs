@@ -6,10 +6,11 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tracing::{debug, info};
 use weida_engine::access::auth::{ClientInfo, Identity, LoginError, Revocation};
+use weida_engine::access::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::metrics::RefusedCause;
 use weida_engine::{SessionRef, Untrusted};
-use weida_net::CertificateRejected;
-use weida_net::accept::{ConnectRefusal, Entrance as _, RefusedClient};
+use weida_net::accept::Entrance as _;
+use weida_net::{CertificateRejected, TlsClient};
 
 use super::Driver;
 use crate::amqp10::ClientIdentity;
@@ -196,7 +197,7 @@ impl Driver {
 
     fn refused_client(&self) -> RefusedClient<'_> {
         RefusedClient {
-            tls: self.tls.as_ref(),
+            certificate: self.tls.as_ref().and_then(TlsClient::logged_certificate),
             ..RefusedClient::at(self.peer_addr)
         }
     }

@@ -2,13 +2,11 @@
 
 use std::error::Error;
 
-use data_encoding::HEXLOWER;
 use tracing::{field, info};
-use weida_engine::access::auth::{LoginError, Revocation};
-use weida_engine::metrics::{RefusedCause, RefusedOp};
-use weida_engine::{Principal, Reason, Rejection, Untrusted};
 
-use crate::{ClientCertificate, TlsClient};
+use super::auth::{LoginError, Revocation};
+use crate::metrics::{RefusedCause, RefusedOp};
+use crate::{Principal, Reason, Rejection, Untrusted};
 
 /// The reason for refusing a connection.
 #[derive(Debug, Clone)]
@@ -30,12 +28,21 @@ pub struct RefusedClient<'a> {
     pub user: Option<&'a str>,
     /// The ID that the client sent.
     pub client_id: Option<&'a str>,
-    /// The client's certificates, for the log.
-    pub tls: Option<&'a TlsClient>,
+    /// The client's certificate, for the log.
+    pub certificate: Option<LoggedCertificate>,
     /// The protocol's reason code or status that the client receives.
     pub response: Option<String>,
     /// The error of the connection, for the log.
     pub error: Option<&'a dyn Error>,
+}
+
+/// What the log shows of a client's certificate.
+#[derive(Debug)]
+pub struct LoggedCertificate {
+    /// The hash of its public key, as `sha256:HEX`.
+    pub key: String,
+    /// The name of its holder.
+    pub subject: Option<String>,
 }
 
 impl RefusedClient<'_> {
@@ -58,11 +65,12 @@ impl ConnectRefusal {
         }
     }
 
-    pub(super) fn log(&self, listener: &str, client: &RefusedClient<'_>) {
-        let certificate = client.tls.and_then(TlsClient::certificate);
-        let certificate = certificate.as_ref();
-        let key = certificate.map(|certificate| HEXLOWER.encode(certificate.spki_sha256()));
-        let subject = certificate.and_then(ClientCertificate::subject);
+    /// Logs the refusal, and returns its record for the admin API.
+    #[must_use]
+    pub fn report(self, listener: &str, client: RefusedClient<'_>) -> Rejection {
+        let certificate = client.certificate.as_ref();
+        let key = certificate.map(|certificate| &certificate.key);
+        let subject = certificate.and_then(|certificate| certificate.subject.as_deref());
         let untrusted = |text| field::debug(Untrusted(text));
         macro_rules! log {
             () => {
@@ -78,7 +86,7 @@ impl ConnectRefusal {
                     principal = client.principal.map(field::display),
                     claimed_user = client.user.map(untrusted),
                     claimed_id = client.client_id.map(untrusted),
-                    certificate_key = key.map(|hex| field::display(format!("sha256:{hex}"))),
+                    certificate_key = key.map(field::display),
                     certificate_subject = subject.map(untrusted),
                     "connect refused"
                 )
@@ -91,9 +99,6 @@ impl ConnectRefusal {
             RefusedCause::Limit | RefusedCause::RateLimited => log!(),
             _ => log!(),
         }
-    }
-
-    pub(super) fn into_rejection(self, listener: &str, client: RefusedClient<'_>) -> Rejection {
         Rejection {
             principal: client.principal.map(Principal::to_string),
             user: client.user.map(str::to_owned),
