@@ -6,6 +6,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use weida_core::PeerIdentity;
 
@@ -60,8 +61,8 @@ pub struct FairQueue<K, T> {
 
 #[derive(Debug)]
 struct PeerQueue<T> {
-    /// Cloned by each [`ReadPermit`], so its reference count gives the number of reads.
-    reading: Arc<()>,
+    /// The number of its [`ReadPermit`]s.
+    reading: Arc<AtomicUsize>,
     queued: VecDeque<T>,
 }
 
@@ -69,12 +70,25 @@ struct PeerQueue<T> {
 #[derive(Debug)]
 #[must_use]
 pub struct ReadPermit {
-    _reading: Arc<()>,
+    reading: Arc<AtomicUsize>,
+}
+
+impl ReadPermit {
+    fn new(reading: Arc<AtomicUsize>) -> Self {
+        reading.fetch_add(1, Ordering::Relaxed);
+        Self { reading }
+    }
+}
+
+impl Drop for ReadPermit {
+    fn drop(&mut self) {
+        self.reading.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl<T> PeerQueue<T> {
     fn reading(&self) -> usize {
-        Arc::strong_count(&self.reading) - 1
+        self.reading.load(Ordering::Relaxed)
     }
 }
 
@@ -147,7 +161,7 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
                 .retain(|_, peer| peer.reading() > 0 || !peer.queued.is_empty());
         }
         let peer = self.peers.entry(key).or_insert_with(|| PeerQueue {
-            reading: Arc::new(()),
+            reading: Arc::default(),
             queued: VecDeque::new(),
         });
         if peer.queued.is_empty() {
@@ -201,10 +215,7 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
 
     fn pop_below(&mut self, max_reads: usize) -> Option<(ReadPermit, T)> {
         if let Some(transfer) = self.swept.pop_front() {
-            let permit = ReadPermit {
-                _reading: Arc::new(()),
-            };
-            return Some((permit, transfer));
+            return Some((ReadPermit::new(Arc::default()), transfer));
         }
         let index = self
             .order
@@ -217,10 +228,7 @@ impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
         if !peer.queued.is_empty() {
             self.order.push_back(key);
         }
-        let permit = ReadPermit {
-            _reading: Arc::clone(&peer.reading),
-        };
-        Some((permit, transfer))
+        Some((ReadPermit::new(Arc::clone(&peer.reading)), transfer))
     }
 
     fn may_read(&self, peer: &K, max_reads: usize) -> bool {
