@@ -30,7 +30,7 @@ fn check_history(world: &mut World, checker: &mut Checker) -> Result<(), Violati
 }
 
 /// Runs the world without new faults until `promise` holds.
-fn eventually(
+fn run_until(
     world: &mut World,
     checker: &mut Checker,
     promise: fn(&World, &Checker) -> Result<(), Violation>,
@@ -55,11 +55,11 @@ fn simulate(seed: u64, fault: Option<Fault>) -> Result<(), Violation> {
     }
     // Some consumers stay disconnected for longer than every timer, and must not block the others.
     world.repair(true);
-    eventually(&mut world, &mut checker, |_, checker| {
+    run_until(&mut world, &mut checker, |_, checker| {
         checker.keys_do_not_wait_for(is_absent_key)
     })?;
     world.repair(false);
-    eventually(&mut world, &mut checker, |world, checker| {
+    run_until(&mut world, &mut checker, |world, checker| {
         checker.everything_finishes(world.backlog())
     })?;
     checker.newest_arrives_last()

@@ -445,7 +445,7 @@ impl World {
         for _ in 0..4 {
             self.publish(0);
         }
-        self.eventually(|world| {
+        self.run_until(|world| {
             let mut others = 1..world.readers.len();
             others.try_for_each(|reader| {
                 world
@@ -459,7 +459,7 @@ impl World {
     /// Ends all faults. Every message must finish, and nothing may be left.
     pub(super) async fn finish(&mut self) -> Result<(), Violation> {
         self.repair()?;
-        self.eventually(|world| {
+        self.run_until(|world| {
             let mut left = world.rows();
             for source in &world.sources {
                 left += source.ready.len() + source.unacknowledged.len();
@@ -481,7 +481,7 @@ impl World {
         .await
     }
 
-    async fn eventually(
+    async fn run_until(
         &mut self,
         check: fn(&Self) -> Result<(), Violation>,
     ) -> Result<(), Violation> {
