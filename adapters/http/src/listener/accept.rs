@@ -15,8 +15,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use weida_engine::access::refusal::RefusedClient;
 use weida_engine::adapter::ComponentError;
+use weida_engine::adapter::refusal::RefusedClient;
 use weida_engine::metrics::{self, RefusedCause};
 use weida_net::accept::{
     AcceptLimits, AcceptLoop, BoundedSocket, Deadline, Entrance as _, SocketWatch,

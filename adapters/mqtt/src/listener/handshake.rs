@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, debug};
 use weida_engine::access::auth::Permit;
-use weida_engine::access::refusal::RefusedClient;
+use weida_engine::adapter::refusal::RefusedClient;
 use weida_engine::metrics::RefusedCause;
 use weida_net::TlsClient;
 use weida_net::accept::Entrance as _;

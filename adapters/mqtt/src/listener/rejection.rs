@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weida_engine::access::auth::{Admission, LoginError, Revocation, Security};
-use weida_engine::access::refusal::ConnectRefusal;
+use weida_engine::adapter::refusal::ConnectRefusal;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{Reason, Rejection, Untrusted};
 use weida_net::ServerTls;

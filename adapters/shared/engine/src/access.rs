@@ -3,5 +3,4 @@
 pub mod account;
 pub mod acl;
 pub mod auth;
-pub mod refusal;
 pub mod sockets;

@@ -33,6 +33,7 @@ pub mod memory;
 mod peers;
 pub mod pressure;
 mod queues;
+pub mod refusal;
 pub mod rejection;
 mod reloads;
 mod retirement;

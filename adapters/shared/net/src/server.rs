@@ -21,7 +21,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tracing::error;
 use weida_engine::access::account::Account;
 use weida_engine::access::auth::Permit;
-use weida_engine::access::refusal::LoggedCertificate;
+use weida_engine::adapter::refusal::LoggedCertificate;
 use weida_engine::config::ServerTlsConfig;
 
 pub(crate) use self::memory::HelloTooLong;

@@ -22,9 +22,9 @@ use weida_engine::access::auth::{
     Admission, ClientInfo, DEFAULT_MAX_SESSIONS, Identity, LimitReached, Permit, Revocation,
     Security,
 };
-use weida_engine::access::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::adapter::RouteStats;
 use weida_engine::adapter::clients::{Activity, Client, ClientLoad, ClientRegistry, Sent};
+use weida_engine::adapter::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::config::Limits;
 use weida_engine::metrics::{RefusedCause, RefusedOp};
 use weida_engine::{BoxFuture, ComponentContext, Pressure, Principal, Rejection, SessionRef};

@@ -29,7 +29,7 @@ use weida_engine::Rejection;
 use weida_engine::access::auth::{
     Admission, AdmitError, Identity, Login, LoginError, Permit, Security,
 };
-use weida_engine::access::refusal::{ConnectRefusal, RefusedClient};
+use weida_engine::adapter::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::metrics::RefusedCause;
 
 use super::BoundedSocket;

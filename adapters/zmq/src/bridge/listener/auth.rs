@@ -16,8 +16,8 @@ use weida_engine::access::account::Resource;
 use weida_engine::access::auth::{
     ClientInfo, Identity, InputMeter, LimitReached, Login, LoginError, Permit, Registration,
 };
-use weida_engine::access::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::access::sockets::SocketBuffers;
+use weida_engine::adapter::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::metrics::RefusedCause;
 use weida_engine::{BoxFuture, Principal, Reason};
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tracing::{debug, info};
 use weida_engine::access::auth::{ClientInfo, Identity, LoginError, Revocation};
-use weida_engine::access::refusal::{ConnectRefusal, RefusedClient};
+use weida_engine::adapter::refusal::{ConnectRefusal, RefusedClient};
 use weida_engine::metrics::RefusedCause;
 use weida_engine::{SessionRef, Untrusted};
 use weida_net::accept::Entrance as _;

@@ -4,7 +4,7 @@ use std::error::Error;
 
 use tracing::{field, info};
 
-use super::auth::{LoginError, Revocation};
+use crate::access::auth::{LoginError, Revocation};
 use crate::metrics::{RefusedCause, RefusedOp};
 use crate::{Principal, Reason, Rejection, Untrusted};
 
