@@ -259,7 +259,7 @@ pub(crate) async fn late_reply(peer: &dyn Peer) {
         gateway.send_expiring(&["a1"], Some(Instant::now() + lifetime));
         let has_ended = || {
             let counters = gateway.counters();
-            counters.delivered + counters.dropped.total() == sent
+            counters.delivered + counters.expired == sent
         };
         gateway.wait_for("the end of the call", has_ended).await;
         if server.script.calls() > calls_before {

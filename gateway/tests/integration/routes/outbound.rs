@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use weida::{ErrorCode, ExtensionItem, ExtensionValue, TransferMeta};
 use weida_engine::{Level, Outcome, Refusal, Trace};
 use weida_testkit::wait_for;
@@ -136,6 +137,33 @@ async fn push_is_acknowledged_by_the_transport_receipt() {
     let transfer = with_timeout("the transfer", puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().topic.as_deref(), Some("plant.7.temp"));
     assert_eq!(transfer.collect(1024).await.unwrap(), b"21.5");
+}
+
+#[tokio::test]
+async fn reload_passes_the_pushes_behind_a_blocked_write_to_the_next_sink() {
+    let peer = Peer::new();
+    let old = peer.listener.puller("/old").unwrap();
+    let new = peer.listener.puller("/new").unwrap();
+    let binding = peer.bind(0).await;
+    let route = |path| remote_route("push", &peer.url(&binding, path), r#"ack_on = "receipt""#);
+    let mut gateway = TestTopology::start(&route("/old")).await;
+    gateway.wait_connected("up").await;
+    // The first body exceeds the stream window, so its write waits until the peer reads it.
+    let large = message("plant.1", vec![7; 1024 * 1024]);
+    let outcomes = gateway.offer("up", [large, message("plant.2", "behind")]);
+    let blocked = with_timeout("the first transfer", old.recv())
+        .await
+        .unwrap();
+    assert_eq!(gateway.counters("up").in_flight, 2);
+
+    gateway.reload(&route("/new")).await;
+    blocked.collect(1 << 20).await.unwrap();
+    let behind = with_timeout("the second transfer", new.recv())
+        .await
+        .unwrap();
+    assert_eq!(behind.collect(1024).await.unwrap(), b"behind");
+    assert_eq!(outcomes.await, [Outcome::Receipt, Outcome::Receipt]);
+    assert!(old.recv().now_or_never().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

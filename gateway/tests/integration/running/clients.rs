@@ -2,7 +2,7 @@
 
 use std::cell::OnceCell;
 use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
 
 use data_encoding::BASE64;
@@ -12,6 +12,7 @@ use weida_zmq::{Context, PushSocket, Security, SocketOptions, curve_keypair, z85
 use crate::common::running::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 const TRUSTED_PROXY: &str = "proxy_protocol = ['127.0.0.1']";
+const ONE_PER_ADDRESS: &str = "[limits]\nmax_connections_per_ip = 1";
 const BANNED: u8 = 0x8A;
 const AMQP: &str = "[[listener]]\nname = 'in'\nprotocol = 'amqp10'\nbind = '127.0.0.1:0'";
 const ZMQ: &str =
@@ -147,6 +148,48 @@ fn every_listener_counts_a_refused_login_under_the_same_cause() {
     for protocol in protocols {
         expect(protocol, b'h', "banned");
     }
+}
+
+#[test]
+fn refusals_at_a_limit_do_not_hide_failed_logins_from_the_log() {
+    let mut gateway = configure_with_ann(&format!("{TRUSTED_PROXY}\n{ONE_PER_ADDRESS}"));
+    gateway.start();
+    let mut within_the_limit = dial_from(&gateway, [192, 0, 2, 1]);
+    assert_eq!(within_the_limit.connect("first"), 0);
+    let knock = |times| {
+        for _ in 0..times {
+            assert_ne!(dial_from(&gateway, [192, 0, 2, 1]).connect("again"), 0);
+        }
+    };
+    // This uses up the burst that the log allows for one call site.
+    knock(150);
+    let _guessers = [2, 3, 4].map(|host| {
+        let mut client = dial_from(&gateway, [192, 0, 2, host]);
+        client.0.write_all(&login_with("mqtt", b'b')).unwrap();
+        client
+    });
+    wait_until(|| {
+        knock(10);
+        let log = gateway.log();
+        let failed_logins = log
+            .iter()
+            .filter(|line| line["cause"] == "not_authenticated");
+        failed_logins.count() == 3
+    });
+}
+
+#[test]
+fn mqtt_client_that_leaves_at_a_limit_is_counted_once() {
+    let gateway = BlockingGateway::run(&format!("{MQTT}{TRUSTED_PROXY}\n{ONE_PER_ADDRESS}"));
+    let mut within_the_limit = dial_from(&gateway, [192, 0, 2, 1]);
+    assert_eq!(within_the_limit.connect("first"), 0);
+    let mut second = dial_from(&gateway, [192, 0, 2, 1]);
+    second.0.write_all(&login_with("mqtt", b'b')[..5]).unwrap();
+    second.0.shutdown(Shutdown::Write).unwrap();
+    second.0.read_to_end(&mut Vec::new()).unwrap();
+    let refused = r#"listener_refused_total{listener="mqtt",op="connect""#;
+    assert_eq!(gateway.metric(refused), 1.0);
+    assert_eq!(gateway.metric(&format!(r#"{refused},cause="limit""#)), 1.0);
 }
 
 #[test]
