@@ -1,7 +1,8 @@
 //! Compiles one expression.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use cel::common::ast::{Expr, LiteralValue, operators};
 use cel::{IdedExpr, ParseError};
@@ -16,6 +17,14 @@ use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH};
 
 /// The stack size of the parser's thread. The parser recurses once per operator of a chain.
 const PARSER_STACK_BYTES: usize = 64 << 20;
+
+/// The results of [`Expression::compile`] that are in use, by their text. Parsing takes longer than
+/// planning a route, and a reload changes few expressions.
+static IN_USE: Mutex<BTreeMap<Box<str>, Weak<Compiled>>> = Mutex::new(BTreeMap::new());
+
+fn in_use() -> MutexGuard<'static, BTreeMap<Box<str>, Weak<Compiled>>> {
+    IN_USE.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// A compiled CEL expression. Cloning is cheap.
 #[derive(Clone)]
@@ -36,14 +45,32 @@ pub(crate) struct Compiled {
     types: Types,
 }
 
+impl Drop for Compiled {
+    fn drop(&mut self) {
+        let mut in_use = in_use();
+        // Another thread may have compiled the same text again.
+        let entry = in_use.get(&self.text);
+        if entry.is_some_and(|compiled| compiled.strong_count() == 0) {
+            in_use.remove(&self.text);
+        }
+    }
+}
+
 impl Expression {
-    /// Parses and validates an expression. This blocks while a helper thread runs the parser.
+    /// Parses and validates an expression. Unless one with the same text is in use, this blocks
+    /// while another thread runs the parser.
     ///
     /// # Errors
     /// Fails if `text` is not CEL, uses an unknown variable or function, fails for every message,
     /// or has a cost that grows faster than the size of the message.
     pub fn compile(text: &str) -> Result<Self, CompileError> {
-        Self::compile_with(text, &crate::VARIABLES)
+        let known = in_use().get(text).and_then(Weak::upgrade);
+        if let Some(compiled) = known {
+            return Ok(Self(compiled));
+        }
+        let expression = Self::compile_with(text, &crate::VARIABLES)?;
+        in_use().insert(text.into(), Arc::downgrade(&expression.0));
+        Ok(expression)
     }
 
     pub(crate) fn compile_with(text: &str, variables: &[&str]) -> Result<Self, CompileError> {
@@ -263,5 +290,25 @@ fn field_path(mut expr: &Expr) -> Option<Vec<&str>> {
             }
             _ => return None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_parsed_once_and_forgotten_with_its_last_user() {
+        let text = "json.parsed_once > 1";
+        let first = Expression::compile(text).unwrap();
+        let second = Expression::compile(text).unwrap();
+        assert!(Arc::ptr_eq(&first.0, &second.0));
+        assert!(Expression::compile_with(text, &["response"]).is_err());
+
+        drop(first);
+        drop(Expression::compile_with(text, &["json"]).unwrap());
+        assert!(in_use().contains_key(text));
+        drop(second);
+        assert!(!in_use().contains_key(text));
     }
 }
