@@ -236,22 +236,19 @@ impl Pipeline {
         envelope: &'a Envelope,
         steps: Option<&'s mut Vec<Step>>,
     ) -> Run<'a, 's> {
-        let is_deletion = is_deletion(envelope);
-        let lookup = &self.expressions.lookup;
-        let input_type = &self.expressions.input_type;
-        let mut scope = Scope::new(
-            envelope,
-            &self.reads,
-            &self.field_names,
-            lookup.as_ref(),
-            input_type.as_ref(),
-        );
-        scope.reader = self.reader.as_ref();
-        Run {
-            scope,
-            is_deletion,
+        let mut run = Run {
+            is_deletion: is_deletion(envelope),
+            scope: Scope::new(
+                envelope,
+                &self.reads,
+                &self.field_names,
+                self.expressions.lookup.as_ref(),
+                self.expressions.input_type.as_ref(),
+            ),
             steps,
-        }
+        };
+        run.scope.reader = self.reader.as_ref();
+        run
     }
 
     /// Evaluates only `when`. Returns `false` for a deletion on which it cannot decide.

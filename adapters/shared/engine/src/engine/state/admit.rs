@@ -319,6 +319,11 @@ impl RouteCore {
         }
         self.track_value(&mut message, now);
         let verdict = message.verdict.take();
+        let is_filtered = matches!(verdict.as_deref(), Some((Outcome::Filtered, _)));
+        // Where routes choose by content, most messages end here. Only `report` needs their entry.
+        if is_filtered && matches!(admission, Admission::Queue) && self.settings.report.is_none() {
+            return self.finish_filtered(id, message, now);
+        }
         let passes = matches!(admission, Admission::PassBacklog);
         // The spool has no room for this message, so it must not get a row later either.
         if passes && message.envelope.is_kept_while_room() {
@@ -380,6 +385,17 @@ impl RouteCore {
                 self.enqueue_new(index, now);
             }
         }
+    }
+
+    /// Counts and acknowledges a message that the route's filter has excluded.
+    fn finish_filtered(&mut self, id: SourceId, mut message: PendingMessage, now: Instant) {
+        let outcome = Outcome::Filtered;
+        if let Some(span) = message.span.take() {
+            span.end(&outcome, 0, None);
+        }
+        self.count_finished(&message.envelope, &outcome, now);
+        self.sources
+            .report(id, &message, AckAction::Acknowledge, outcome);
     }
 
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
@@ -488,14 +504,13 @@ impl RouteCore {
         now: Instant,
     ) {
         self.open_requests.remove(message.size);
-        self.counters.finish(
-            1,
-            message.envelope.payload.len() as u64,
-            outcome,
-            MessageKind::Other,
-        );
-        self.activity
-            .latency
-            .record(message.envelope.received_at, now);
+        self.count_finished(&message.envelope, outcome, now);
+    }
+
+    /// Counts and times a received message that has no entry.
+    fn count_finished(&mut self, envelope: &Envelope, outcome: &Outcome, now: Instant) {
+        let bytes = envelope.payload.len() as u64;
+        self.counters.finish(1, bytes, outcome, MessageKind::Other);
+        self.activity.latency.record(envelope.received_at, now);
     }
 }
