@@ -14,7 +14,8 @@ COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
     target="$(uname -m)-unknown-linux-musl" \
     && cargo rustc --locked -p weida-gateway --bin weida-gateway \
-        --profile dist --target "$target" -- -C link-arg=-Wl,-z,pack-relative-relocs \
+        --profile dist --target "$target" -- \
+        -C link-arg=-Wl,-z,pack-relative-relocs -C llvm-args=--max-store-memcpy=32 \
     && docker/stage "target/$target/dist/weida-gateway" /image
 
 # ---- the image; docker/build begins here -------------------------------------------------------------------------

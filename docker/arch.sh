@@ -49,8 +49,10 @@ build_static() (
         # Otherwise the crate `cc` derives its compiler from the linker, and uses glibc's headers.
         export "CC_${triple//-/_}=$arch-linux-musl-gcc"
     fi
-    # Packed relocations save 2 MiB.
-    cargo rustc --locked --target "$triple" "$@" -- -C link-arg=-Wl,-z,pack-relative-relocs
+    # Packed relocations save 2 MiB. musl's memcpy for x86-64 is slow for small sizes, and a message
+    # is moved about twenty times, so values of up to 512 bytes are copied without a call.
+    cargo rustc --locked --target "$triple" "$@" -- \
+        -C link-arg=-Wl,-z,pack-relative-relocs -C llvm-args=--max-store-memcpy=32
 )
 
 workspace_version() { sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml; }
