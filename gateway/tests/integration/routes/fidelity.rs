@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
 use weida::Acknowledgement;
+use weida_engine::message::limits::MAX_HEADERS_BYTES;
 use weida_engine::{
     DropCause, Envelope, HeaderType, Headers, Outcome, Reply, ReplyQueues, ReplySender, ReplyStream,
 };
@@ -157,6 +158,17 @@ async fn one_way_message_stays_one_way_between_two_request_routes() {
     assert_eq!(received.headers.get("gateway.one-way"), None);
     assert!(received.is_kept_by_source());
     assert!(outcome.reached().is_some(), "{outcome:?}");
+
+    // Without room for the header that marks it, the hub takes it for a request.
+    let mut event = message("plant.7", "started");
+    event.is_one_way = true;
+    event.headers = headers(1, MAX_HEADERS_BYTES - 20);
+    let (outcome, ()) = tokio::join!(site.send("r", event), async {
+        let request = with_timeout("the message", sink.next()).await;
+        assert!(!request.envelope.is_one_way);
+        request.settle(Outcome::Reply(Box::default()));
+    });
+    assert!(outcome.reached().is_some(), "{outcome:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -178,6 +190,34 @@ async fn hub_sends_requests_over_the_connection_of_a_site() {
     ))
     .await;
     assert_requests_unchanged(&hub, &site).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancelled_request_does_not_use_up_the_share_of_a_site() {
+    let hub = TestTopology::start(&format!(
+        "[[route]]\nname = 'r'\nfrom = {{ listener = 'mqtt', topic = '#' }}
+         to = {{ weida = '/r', pattern = 'request' }}
+         max_in_flight = 1\ntimeout = '5m'{ANY_PEER}"
+    ))
+    .await;
+    let site = TestTopology::start(&format!(
+        "[[route]]\nname = 'r'\nfrom = {{ weida = '{}', pattern = 'reply' }}
+         to.listener = 'mqtt'\ntimeout = '5m'",
+        hub.url("/r")
+    ))
+    .await;
+    assert_requests_unchanged(&hub, &site).await;
+    let mut sink = site.sink("r");
+    let cancelled = hub.offer("r", [message("plant.1", "open")]);
+    let _unanswered = with_timeout("the first request", sink.next()).await;
+    drop(cancelled);
+
+    let outcomes = hub.offer("r", [message("plant.2", "open")]);
+    let (outcomes, ()) = tokio::join!(outcomes, async {
+        let request = with_timeout("the second request", sink.next()).await;
+        request.settle(Outcome::Reply(Box::default()));
+    });
+    assert!(matches!(outcomes[..], [Outcome::Reply(_)]), "{outcomes:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

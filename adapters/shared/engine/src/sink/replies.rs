@@ -183,14 +183,19 @@ impl<T> PendingReplies<T> {
     pub fn insert(&mut self, id: RequestId, request: PendingReply<T>) {
         debug_assert!(!self.requests.contains_key(&id));
         if self.len() >= self.sweep_at {
-            let cancelled = self.iter().filter(|(_, request)| !request.is_awaited());
-            for id in Vec::from_iter(cancelled.map(|(id, _)| id)) {
-                self.remove(id);
-            }
-            self.sweep_at = MIN_SWEEP_AT.max(2 * self.len());
+            self.remove_cancelled();
         }
         self.deadlines.insert((request.deadline, id));
         self.requests.insert(id, request);
+    }
+
+    /// Removes the requests for which no route waits any more. This locks the routes.
+    pub fn remove_cancelled(&mut self) {
+        let cancelled = self.iter().filter(|(_, request)| !request.is_awaited());
+        for id in Vec::from_iter(cancelled.map(|(id, _)| id)) {
+            self.remove(id);
+        }
+        self.sweep_at = MIN_SWEEP_AT.max(2 * self.len());
     }
 
     /// Returns a request, which may be answered.

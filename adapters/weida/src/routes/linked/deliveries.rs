@@ -26,7 +26,7 @@ use crate::routes::topic::destination_topic;
 /// The most deliveries that are taken at once.
 const BATCH: usize = 256;
 
-/// The most answered requests that get later replies. No sink of the peer keeps more open.
+/// The most answered requests that get later replies.
 const MAX_ANSWERED: usize = 1024;
 
 /// How long a closed sink waits for the results of messages. The route sends them again after that.
@@ -107,7 +107,10 @@ impl Deliveries {
         if self.sender.has_room() { BATCH } else { 0 }
     }
 
-    pub(super) fn is_below(&self, pending: usize, unsent_bytes: usize) -> bool {
+    pub(super) fn is_below(&mut self, pending: usize, unsent_bytes: usize) -> bool {
+        if self.sender.pending() + self.replies.len() >= pending {
+            self.replies.remove_cancelled();
+        }
         self.sender.pending() + self.replies.len() < pending
             && self.sender.unsent_bytes() < unsent_bytes
     }
@@ -281,7 +284,11 @@ impl Deliveries {
     fn answer(&mut self, answer: Answer) {
         let number = RequestId::from(answer.number);
         let Some(request) = self.replies.get_mut(number) else {
-            return;
+            // A one-way message whose headers had no room for that mark arrives as a request.
+            let numbers = answer.number..answer.number.saturating_add(1);
+            let one_way = self.sender.take_sent(numbers, |_| true);
+            let one_way = Vec::from_iter(one_way.map(|(_, message)| message));
+            return self.settle(one_way, Ok(Level::Receipt));
         };
         let id = request.data.id;
         let is_first = !request.is_answered();

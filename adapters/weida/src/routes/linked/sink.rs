@@ -2,6 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::Fuse;
@@ -19,6 +20,9 @@ use crate::link::remote::{ConnectionLease, Opener, Remote};
 use crate::link::stream::LinkStream;
 use crate::routes::resync::forward_requests;
 use crate::routes::route::WeidaRoute;
+
+/// How often an ending stream looks for cancelled requests, which nothing signals.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sends a route's messages to a hub, on one stream after the other.
 pub(crate) struct LinkSink {
@@ -146,6 +150,7 @@ impl LinkSink {
                 () = &mut has_state => deliveries.send(&Frame::HasState),
                 () = &mut draining => deliveries.stop_delaying(),
                 () = &mut overdue => break None,
+                () = sleep(CANCEL_CHECK_INTERVAL), if !is_taking => {}
             }
         };
         if end.is_none() && deliveries.is_idle() && deliveries.awaits_later_replies() {
