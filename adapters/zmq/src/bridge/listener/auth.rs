@@ -217,8 +217,13 @@ impl PeerAuthenticator {
             Credentials::Null | Credentials::Curve(_) => None,
         };
         let client_id = client_id(&request.identity);
+        let address = match self.remote {
+            Some(remote) => Some(remote.to_string()),
+            // An `ipc` peer has its user, group and process there.
+            None => (!request.address.is_empty()).then(|| request.address.clone()),
+        };
         let client = RefusedClient {
-            address: self.remote.map(|remote| remote.to_string()),
+            address,
             principal: denial.principal.as_ref(),
             user: user.as_deref(),
             client_id: client_id.as_deref(),
