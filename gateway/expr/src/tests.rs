@@ -952,7 +952,7 @@ proptest! {
     #[test]
     fn optimized_expressions_have_the_value_of_the_written_ones(text in expression_text()) {
         if let Ok(optimized) = Expression::compile(&text) {
-            let mut written = compile(&text);
+            let mut written = Expression::compile_with(&text, &crate::VARIABLES).unwrap();
             let compiled = Arc::get_mut(&mut written.0).unwrap();
             compiled.optimized = compiled.tree.clone();
             let envelope = message(r#"{"a":1,"b":-2.5,"s":"x","l":[1,{"a":2},""],"m":{"a":{}}}"#);
