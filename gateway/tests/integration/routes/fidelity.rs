@@ -206,8 +206,8 @@ async fn cancelled_request_does_not_use_up_the_share_of_a_site() {
         hub.url("/r")
     ))
     .await;
-    assert_requests_unchanged(&hub, &site).await;
     let mut sink = site.sink("r");
+    wait_for_first_reply(&hub, &mut sink).await;
     let cancelled = hub.offer("r", [message("plant.1", "open")]);
     let _unanswered = with_timeout("the first request", sink.next()).await;
     drop(cancelled);
@@ -377,9 +377,8 @@ async fn program_asks_the_site_that_its_topic_names() {
     );
 }
 
-async fn assert_requests_unchanged(requester: &TestTopology, responder: &TestTopology) {
-    let mut sink = responder.sink("r");
-    // Requests fail until the site has connected.
+/// Repeats a request, which fails until the site has connected.
+async fn wait_for_first_reply(requester: &TestTopology, sink: &mut TestSink) {
     let probe = async {
         while !matches!(
             requester.send("r", samples()[0].1.clone()).await,
@@ -392,6 +391,11 @@ async fn assert_requests_unchanged(requester: &TestTopology, responder: &TestTop
         let request = with_timeout("the probe", sink.next()).await;
         request.settle(Outcome::Reply(Box::default()));
     });
+}
+
+async fn assert_requests_unchanged(requester: &TestTopology, responder: &TestTopology) {
+    let mut sink = responder.sink("r");
+    wait_for_first_reply(requester, &mut sink).await;
     for sample in samples() {
         let respond = async {
             let request = with_timeout("the request", sink.next()).await;
