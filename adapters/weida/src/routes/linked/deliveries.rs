@@ -296,7 +296,8 @@ impl Deliveries {
         match answer.reply {
             Some(reply) if is_first && is_last => self.sink.complete([(id, Outcome::Reply(reply))]),
             Some(reply) => {
-                if !self.replies.forward(number, *reply) {
+                let is_forwarded = self.replies.forward(number, *reply);
+                if !is_forwarded {
                     debug!(
                         url = self.destination.as_str(),
                         "additional reply dropped: the requester is too slow"
