@@ -124,7 +124,8 @@ prerequisite arm64-tools apt 300 "gcc-aarch64-linux-gnu libc6-dev-arm64-cross qe
     "aarch64-linux-gnu-gcc /usr/aarch64-linux-gnu/lib/libc.a qemu-aarch64"
 prerequisite arm64-musl apt 4 "musl-dev:arm64" "aarch64-linux-musl-gcc"
 prerequisite arm64-rust rustup 170 "aarch64-unknown-linux-musl"
-prerequisite musl apt 4 "musl-dev" "$(uname -m)-linux-musl-gcc"
+prerequisite musl apt 8 "musl-dev libllvmlibc-19-dev" \
+    "$(uname -m)-linux-musl-gcc /usr/lib/llvm-19/lib/libllvmlibc.a"
 prerequisite musl-rust rustup 170 "$(uname -m)-unknown-linux-musl"
 prerequisite semver-checks crates.io 40 "cargo-semver-checks@0.51.0" "semver-checks/bin/cargo-semver-checks"
 prerequisite root none 0 ""

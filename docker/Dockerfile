@@ -7,16 +7,14 @@
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS binary
 # Overrides rust-toolchain.toml, which would make rustup download clippy and rustfmt.
 ENV RUSTUP_TOOLCHAIN=1.95.0
-RUN apt-get update && apt-get install -y --no-install-recommends musl-dev \
+RUN apt-get update && apt-get install -y --no-install-recommends musl-dev libllvmlibc-19-dev \
     && rustup target add "$(uname -m)-unknown-linux-musl"
 WORKDIR /source
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
-    target="$(uname -m)-unknown-linux-musl" \
-    && cargo rustc --locked -p weida-gateway --bin weida-gateway \
-        --profile dist --target "$target" -- \
-        -C link-arg=-Wl,-z,pack-relative-relocs -C llvm-args=--max-store-memcpy=32 \
-    && docker/stage "target/$target/dist/weida-gateway" /image
+    bash -ec '. docker/arch.sh; select_arch "$(uname -m)"; \
+        build_static -p weida-gateway --bin weida-gateway --profile dist; \
+        docker/stage "target/$triple/dist/weida-gateway" /image'
 
 # ---- the image; docker/build begins here -------------------------------------------------------------------------
 FROM scratch

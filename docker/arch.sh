@@ -1,9 +1,11 @@
-# The architectures of a release. Sourced by `build`, `release` and gateway/package/deb.
+# The architectures of a release. Sourced by `build`, `release`, `Dockerfile` and gateway/package/deb.
 # shellcheck shell=bash disable=SC2034
 
 # This machine's architecture comes last, so that its image keeps the tag in the local engine.
 architectures=(aarch64 x86_64)
 [ "$(uname -m)" != aarch64 ] || architectures=(x86_64 aarch64)
+
+llvm_libc=/usr/lib/llvm-19/lib/libllvmlibc.a
 
 # Selects the architecture $1, and sets these variables:
 #
@@ -36,23 +38,34 @@ require_compiler() {
     if [ -n "$cross_prefix" ]; then require_tool "${cross_prefix}gcc" "gcc-${arch/_/-}-linux-gnu"; fi
     # AWS-LC and mimalloc are written in C, and need musl's headers.
     require_tool "$arch-linux-musl-gcc" "musl-dev:$debian_arch${cross_prefix:+ (after dpkg --add-architecture $debian_arch)}"
+    [ -f "$llvm_libc" ] \
+        || { echo "$0: LLVM's C library is not installed; run: apt-get install libllvmlibc-19-dev" >&2; exit 1; }
     [ -d "$(rustc --print target-libdir --target "$triple")" ] \
         || { echo "$0: Rust's library for $triple is not installed; run: rustup target add $triple" >&2; exit 1; }
 }
 
 # Builds the static program that these arguments of `cargo rustc` name, for the selected architecture.
 build_static() (
-    require_compiler
-    local linker="CARGO_TARGET_${triple//-/_}_LINKER"
+    local linker="CARGO_TARGET_${triple//-/_}_LINKER" folder name
     if [ -n "$cross_prefix" ]; then
         export "${linker^^}=${cross_prefix}gcc"
         # Otherwise the crate `cc` derives its compiler from the linker, and uses glibc's headers.
         export "CC_${triple//-/_}=$arch-linux-musl-gcc"
     fi
-    # Packed relocations save 2 MiB. musl's memcpy for x86-64 is slow for small sizes, and a message
-    # is moved about twenty times, so values of up to 512 bytes are copied without a call.
-    cargo rustc --locked --target "$triple" "$@" -- \
-        -C link-arg=-Wl,-z,pack-relative-relocs -C llvm-args=--max-store-memcpy=32
+    # Packed relocations save 2 MiB.
+    local flags=(-C link-arg=-Wl,-z,pack-relative-relocs)
+    # On x86-64, musl copies and compares small values so slowly that a route costs up to a quarter
+    # more. So moves of up to 512 bytes are inlined, and the rest uses the functions of LLVM's C library.
+    if [ "$arch" = x86_64 ]; then
+        flags+=(-C llvm-args=--max-store-memcpy=32)
+        folder="$(realpath -m "${CARGO_TARGET_DIR:-target}/$triple/llvm-libc")"
+        mkdir -p "$folder"
+        for name in memcpy memmove memcmp bcmp; do
+            ar p "$llvm_libc" "$name.cpp.o" >"$folder/$name.o"
+            flags+=(-C "link-arg=$folder/$name.o")
+        done
+    fi
+    cargo rustc --locked --target "$triple" "$@" -- "${flags[@]}"
 )
 
 workspace_version() { sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml; }

@@ -34,7 +34,7 @@ jobs:
           dpkg --add-architecture arm64
           apt-get update
           apt-get install -y --no-install-recommends \
-            musl-dev musl-dev:arm64 gcc-aarch64-linux-gnu qemu-user buildah gh
+            musl-dev musl-dev:arm64 libllvmlibc-19-dev gcc-aarch64-linux-gnu qemu-user buildah gh
       - run: docker/release "$GITHUB_REF_NAME"
       # A maintainer adds the notes from CHANGELOG.md and publishes the draft.
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "" target/dist-release/*

@@ -119,6 +119,7 @@ fn sbom_lists_the_runtime_dependencies() {
     for not_a_crate in ["aws-lc", "musl", "rust-std", "ca-certificates"] {
         assert!(find(not_a_crate).is_some(), "{not_a_crate}");
     }
+    assert_eq!(find("llvm-libc").is_some(), cfg!(target_arch = "x86_64"));
     for excluded in ["weida-testkit", "rumqttd", "proptest", "serde_derive", "cc"] {
         assert!(find(excluded).is_none(), "{excluded}");
     }
@@ -141,6 +142,7 @@ fn image_has_the_notices_of_all_its_parts() {
         "Microsoft Corporation, Daan Leijen",
         "The OpenSSL Project",
         "Component: musl libc",
+        "Component: LLVM libc ",
         "Component: Rust standard library ",
         "Component: Mozilla CA certificates ",
     ] {
