@@ -20,6 +20,7 @@ mod feeds;
 mod index;
 mod pace;
 mod queue;
+mod readers;
 mod resends;
 #[cfg(test)]
 mod simulation;
@@ -30,32 +31,23 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use weida_core::Filter;
 use weida_engine::RouteId;
 
 pub(super) use self::queue::QueueReader;
+use self::readers::{Reader, Readers};
 use self::resends::Resends;
 pub(super) use self::sink::PathSink;
 use crate::config::SourceConfig;
 use crate::routes::route::WeidaRoute;
 
-/// One configuration of a route that subscribes to a path.
-pub(super) struct Reader {
-    route: Arc<WeidaRoute>,
-    path: String,
-    filters: Vec<Filter>,
-}
-
-type Readers = Vec<Arc<Reader>>;
-
 /// The routes that read the gateway's paths.
 #[derive(Default)]
 pub(super) struct Paths {
-    readers: Readers,
+    readers: Vec<Arc<Reader>>,
     /// The paths at which the routes of the next or the active configuration publish.
     written: HashSet<String>,
     /// The readers that the writers of each published path see.
-    published: HashMap<String, watch::Sender<Readers>>,
+    published: HashMap<String, watch::Sender<Arc<Readers>>>,
     consumer_turns: HashMap<RouteId, Weak<Mutex<()>>>,
     writer_turns: HashMap<RouteId, Weak<Mutex<Resends>>>,
     /// For each path, what the sinks of its peers' route hold, and the token that it cancels.
@@ -84,7 +76,7 @@ impl Paths {
     }
 
     /// Returns the readers of `path`, which change at each [`commit`](Self::commit).
-    pub(super) fn readers(&mut self, path: &str) -> watch::Receiver<Readers> {
+    pub(super) fn readers(&mut self, path: &str) -> watch::Receiver<Arc<Readers>> {
         let readers = self.published.entry(path.to_owned()).or_default();
         readers.subscribe()
     }
@@ -92,7 +84,7 @@ impl Paths {
     /// Shows the new readers to the writers. Call this when the routes are active: before that, a
     /// reader would take messages without its `when` and its other expressions.
     pub(super) fn commit(&mut self) {
-        let mut by_path = HashMap::<&str, Readers>::new();
+        let mut by_path = HashMap::<&str, Vec<_>>::new();
         for reader in &self.readers {
             let of_path = by_path.entry(reader.path.as_str()).or_default();
             of_path.push(Arc::clone(reader));
@@ -105,7 +97,7 @@ impl Paths {
             if has_ended && !self.written.contains(path) {
                 return false;
             }
-            sender.send_replace(readers);
+            sender.send_replace(Arc::new(Readers::new(readers)));
             true
         });
     }

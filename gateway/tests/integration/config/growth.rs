@@ -1,6 +1,6 @@
-//! Checks that the work of loading grows no faster than the configuration.
+//! Checks that the work of loading and starting grows no faster than the configuration.
 //!
-//! The test counts allocations, which unlike times are the same in every run.
+//! The tests count allocations, which unlike times are the same in every run.
 
 use std::alloc::System;
 
@@ -8,6 +8,7 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 use weida_testkit::in_own_process;
 
 use crate::common::config::load_with;
+use crate::common::routes::{TestTopology, message};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -113,4 +114,37 @@ fn ten_times_the_routes_cost_at_most_twelve_times_as_much() {
             assert!(large <= 12 * small, "{shape}: {small} and {large}");
         }
     }
+}
+
+/// Returns the bytes that `count` writers of one path allocate, until each has delivered a message
+/// to its own reader.
+async fn cost_of_a_path(count: usize) -> usize {
+    let pair = |number: usize| {
+        format!(
+            "[[route]]\nname = 'w{number}'\nto.weida = '/p'
+             from = {{ listener = 'mqtt', topic = 'in/{number}/#' }}
+             [[route]]\nname = 'r{number}'\nto = {{ listener = 'mqtt', topic = 'out/{{topic}}' }}
+             from = {{ weida = '/p', topic = 'in.{number}.#' }}\n"
+        )
+    };
+    let tables = String::from_iter((0..count).map(pair));
+    let region = Region::new(ALLOCATOR);
+    let gateway = TestTopology::start(&tables).await;
+    for number in 0..count {
+        let mut sink = gateway.sink(&format!("r{number}"));
+        let reading = message(&format!("in.{number}.temp"), "21.5");
+        let writer = format!("w{number}");
+        tokio::join!(gateway.send(&writer, reading), sink.accept());
+    }
+    region.change().bytes_allocated
+}
+
+#[tokio::test]
+async fn writer_costs_nothing_for_the_readers_of_other_topics() {
+    if !in_own_process() {
+        return;
+    }
+    let small = cost_of_a_path(30).await;
+    let large = cost_of_a_path(300).await;
+    assert!(large <= 12 * small, "{small} and {large}");
 }

@@ -233,6 +233,20 @@ async fn reload_adds_and_edits_readers_between_two_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_from_a_former_filter_of_its_writer_reaches_its_reader() {
+    let readers = [reader("plant", "plant.#", ""), reader("yard", "yard.#", "")];
+    let gateway = TestTopology::start(&tables(&readers)).await;
+    let mut plant = gateway.sink("plant");
+    let mut yard = gateway.sink("yard");
+    let messages = [numbered(0), message("yard.gate", "open"), numbered(1)];
+    let sent = gateway.offer("devices", messages);
+    assert_eq!(plant.accept().await.payload, "0");
+    assert_eq!(yard.accept().await.payload, "open");
+    assert_eq!(plant.accept().await.payload, "1");
+    assert_eq!(sent.await, [const { Outcome::Accepted }; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_value_reaches_only_the_reader_that_has_asked() {
     let (gateway, mut mirror, mut other) = with_two_readers("").await;
     let source = gateway.route("devices").ends().source();

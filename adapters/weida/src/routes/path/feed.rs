@@ -12,8 +12,8 @@ use weida_engine::{
     ResyncRequests, SourceKind, SourceMode, Topic,
 };
 
-use super::Reader;
 use super::copy::Copier;
+use super::readers::Reader;
 use crate::link::receiver::Target as _;
 use crate::routes::linked::target::RouteTarget;
 
@@ -46,7 +46,7 @@ pub(super) struct Feed {
     /// does not. It is the patience of the writer's source.
     pub(super) keeps_while_room: Option<Patience>,
     /// Whether the reader's filters may match a topic of the writer.
-    may_match: bool,
+    pub(super) may_match: bool,
     /// Whether they have matched one.
     pub(super) has_matched: bool,
     /// Whether a reload has removed the reader. It gets no more messages, and finishes those that
@@ -66,7 +66,7 @@ impl Feed {
             progress: Progress::Moving,
             when_slow: WhenSlow::AsPlanned,
             keeps_while_room: None,
-            may_match: true,
+            may_match: false,
             has_matched: false,
             is_removed: false,
             resync: None,
@@ -80,7 +80,6 @@ impl Feed {
         self.reader = Arc::clone(reader);
         self.target.update(Arc::clone(&reader.route));
         self.copier = Copier::new(reader.route.spec());
-        self.may_match = reader.route.spec().route.may_read(&writer.route);
         self.is_removed = false;
         let keeps = reader.route.settings().plan.keeps();
         self.keeps_while_room = if matches!(keeps, Some(Keeps::WhileRoom(_))) {

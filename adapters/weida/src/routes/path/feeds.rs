@@ -1,7 +1,7 @@
 //! The feeds of one writer. The work for a message does not depend on the readers that it does not
 //! match: an index finds the others, and only a feed that was pushed to or woken is polled.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,17 +12,19 @@ use parking_lot::Mutex;
 use weida_engine::adapter::RouteSpec;
 use weida_engine::{Resent, Topic};
 
-use super::Readers;
 use super::feed::Feed;
-use super::index::FilterTree;
+use super::readers::Readers;
 
-/// One feed for each reader of a path. After changing one, call [`mark`](Self::mark).
+/// One feed for each reader that may match a topic of the writer, or has matched one. After changing
+/// a feed, call [`mark`](Self::mark).
 #[derive(Default)]
 pub(super) struct Feeds {
     feeds: Vec<Feed>,
     /// One for each feed.
     slots: Vec<Slot>,
-    filters: FilterTree,
+    readers: Arc<Readers>,
+    /// The index of each feed that is not removed, by the position of its reader.
+    by_reader: BTreeMap<usize, usize>,
     due: Arc<Due>,
     /// The feeds that are being polled. It is kept for its allocation.
     polled: Vec<usize>,
@@ -72,53 +74,84 @@ impl Wake for Signal {
 
 impl Feeds {
     /// Follows a reload, which has added, changed or removed readers.
-    pub(super) fn update(&mut self, readers: &Readers, writer: &RouteSpec) {
+    pub(super) fn update(&mut self, readers: Arc<Readers>, writer: &RouteSpec) {
+        self.readers = readers;
         for feed in &mut self.feeds {
-            feed.is_removed = true;
-        }
-        let engines = self.feeds.iter().map(|feed| feed.reader.route.engine_key());
-        let positions: HashMap<_, usize> = engines.zip(0..).collect();
-        for reader in readers {
-            match positions.get(&reader.route.engine_key()) {
-                Some(index) => self.feeds[*index].update(reader, writer),
-                None => self.feeds.push(Feed::new(reader, writer)),
+            feed.may_match = false;
+            match self.readers.position_of(&feed.reader) {
+                Some(position) => feed.update(&self.readers[position], writer),
+                None => feed.is_removed = true,
             }
         }
         self.rebuild();
+        for position in self.readers.of_writer(writer) {
+            let index = self.feed_of(position, writer);
+            self.feeds[index].may_match = true;
+        }
         let removed = self.feeds.iter_mut().filter(|feed| feed.is_removed);
         removed.for_each(Feed::spool_remainder);
     }
 
     /// Forgets the removed readers that have finished, and indexes the others.
     fn rebuild(&mut self) {
-        self.feeds
-            .retain(|feed| !(feed.is_removed && feed.is_idle()));
-        self.filters = FilterTree::default();
         // The wakers that readers still hold have the old indices.
         self.due = Arc::default();
         self.slots.clear();
-        for (index, feed) in self.feeds.iter().enumerate() {
-            for filter in &feed.reader.filters {
-                self.filters.insert(filter, index);
+        self.by_reader.clear();
+        self.busy = 0;
+        for feed in std::mem::take(&mut self.feeds) {
+            if !(feed.is_removed && feed.is_idle()) {
+                self.push(feed);
             }
-            let signal = Arc::new(Signal {
-                index,
-                is_due: AtomicBool::new(false),
-                due: Arc::clone(&self.due),
-            });
-            self.slots.push(Slot {
-                waker: Arc::clone(&signal).into(),
-                signal,
-                is_busy: !feed.is_idle(),
-            });
         }
-        self.busy = self.slots.iter().filter(|slot| slot.is_busy).count();
-        self.mark_all();
+    }
+
+    /// Adds a feed that is due, and returns its index.
+    fn push(&mut self, feed: Feed) -> usize {
+        let index = self.feeds.len();
+        let signal = Arc::new(Signal {
+            index,
+            is_due: AtomicBool::new(false),
+            due: Arc::clone(&self.due),
+        });
+        signal.mark();
+        let is_busy = !feed.is_idle();
+        if is_busy {
+            self.busy += 1;
+        }
+        self.slots.push(Slot {
+            waker: Arc::clone(&signal).into(),
+            signal,
+            is_busy,
+        });
+        if let Some(position) = self.readers.position_of(&feed.reader) {
+            self.by_reader.insert(position, index);
+        }
+        self.feeds.push(feed);
+        index
+    }
+
+    /// Returns the index of the feed for the reader at `position`, and adds one if there is none.
+    fn feed_of(&mut self, position: usize, writer: &RouteSpec) -> usize {
+        match self.by_reader.get(&position) {
+            Some(index) => *index,
+            None => self.push(Feed::new(&self.readers[position], writer)),
+        }
     }
 
     /// Replaces `indices` with those of the feeds that get a message.
-    pub(super) fn find(&self, topic: &Topic, resent: Option<Resent>, indices: &mut Vec<usize>) {
-        self.filters.find(topic.as_str(), indices);
+    pub(super) fn find(
+        &mut self,
+        topic: &Topic,
+        resent: Option<Resent>,
+        writer: &RouteSpec,
+        indices: &mut Vec<usize>,
+    ) {
+        self.readers.find(topic.as_str(), indices);
+        // A message from before an edit of the writer can match a reader that has no feed yet.
+        for index in indices.iter_mut() {
+            *index = self.feed_of(*index, writer);
+        }
         indices.retain(|index| self.feeds[*index].wants(resent));
     }
 

@@ -43,6 +43,42 @@ impl FilterTree {
         readers.dedup();
     }
 
+    /// Returns the readers that match some topic which starts with one of `prefixes`, in ascending
+    /// order. A prefix has whole segments.
+    pub(super) fn find_below(&self, prefixes: &[String]) -> Vec<usize> {
+        let mut readers = Vec::new();
+        for prefix in prefixes {
+            self.collect_below(prefix.split_terminator(SEPARATOR), &mut readers);
+        }
+        readers.sort_unstable();
+        readers.dedup();
+        readers
+    }
+
+    fn collect_below<'a>(
+        &self,
+        mut segments: impl Iterator<Item = &'a str> + Clone,
+        readers: &mut Vec<usize>,
+    ) {
+        readers.extend(&self.rest);
+        match segments.next() {
+            Some(segment) => {
+                if let Some(child) = self.literals.get(segment) {
+                    child.collect_below(segments.clone(), readers);
+                }
+            }
+            None => {
+                readers.extend(&self.exact);
+                for child in self.literals.values() {
+                    child.collect_below(segments.clone(), readers);
+                }
+            }
+        }
+        if let Some(child) = &self.wildcard {
+            child.collect_below(segments, readers);
+        }
+    }
+
     fn collect<'a>(
         &self,
         mut segments: impl Iterator<Item = &'a str> + Clone,
@@ -65,6 +101,8 @@ impl FilterTree {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     /// Returns every name of up to three of these segments.
@@ -101,5 +139,19 @@ mod tests {
                 "{topic:?}"
             );
         }
+
+        // With three further segments, a topic can match any of the filters that allow its prefix.
+        let ends = names(&["a", "b", ""]);
+        for prefix in names(&["a", "c"]) {
+            let longer = ends.iter().map(|end| format!("{prefix}.{end}"));
+            let mut expected = BTreeSet::new();
+            for topic in longer.chain([prefix.clone()]) {
+                tree.find(&topic, &mut found);
+                expected.extend(found.iter().copied());
+            }
+            let below = tree.find_below(&[format!("{prefix}.")]);
+            assert_eq!(below, Vec::from_iter(expected), "{prefix:?}");
+        }
+        assert_eq!(tree.find_below(&[String::new()]).len(), readers.len());
     }
 }

@@ -25,10 +25,10 @@ use weida_engine::{
     Patience, Reason, Resent, RouteId, SinkHandle, SourceKind, Topic, WEIDA,
 };
 
-use super::Readers;
 use super::feed::{Backlog, Feed};
 use super::feeds::Feeds;
 use super::pace::Pace;
+use super::readers::Readers;
 use super::resends::{ReaderKeys, Resends};
 use crate::errors::SendFailure;
 use crate::routes::headers::MetadataEncoder;
@@ -109,7 +109,7 @@ pub(in crate::routes) struct PathSink {
     route: Arc<WeidaRoute>,
     publishers: Arc<Publishers>,
     sink: SinkHandle,
-    readers: watch::Receiver<Readers>,
+    readers: watch::Receiver<Arc<Readers>>,
     feeds: Feeds,
     /// The feeds that get the message that is being offered.
     matching: Vec<usize>,
@@ -134,7 +134,7 @@ impl PathSink {
         route: Arc<WeidaRoute>,
         publishers: Arc<Publishers>,
         sink: SinkHandle,
-        readers: watch::Receiver<Readers>,
+        readers: watch::Receiver<Arc<Readers>>,
     ) -> Self {
         Self {
             route,
@@ -206,8 +206,8 @@ impl PathSink {
 
     /// Follows a reload, which has added, changed or removed readers.
     fn update_feeds(&mut self) {
-        let readers = self.readers.borrow_and_update().clone();
-        self.feeds.update(&readers, self.route.spec());
+        let readers = Arc::clone(&self.readers.borrow_and_update());
+        self.feeds.update(readers, self.route.spec());
         self.sink.set_keeping_readers(self.keeping_readers());
         self.adjust_pace();
         self.sink.retry_now();
@@ -327,9 +327,11 @@ impl PathSink {
             let message = &*delivery.envelope;
             let topic = self.topic_at_path(message);
             match &topic {
-                Ok(topic) => self
-                    .feeds
-                    .find(topic, Resent::of(message), &mut self.matching),
+                Ok(topic) => {
+                    let writer = self.route.spec();
+                    self.feeds
+                        .find(topic, Resent::of(message), writer, &mut self.matching);
+                }
                 Err(_) => self.matching.clear(),
             }
             if self.must_wait(message, topic.as_ref().ok(), peers.is_some()) {

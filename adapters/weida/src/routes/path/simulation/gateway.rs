@@ -77,7 +77,7 @@ pub(super) struct Gateway {
     /// Empty if the only "reader" is a direct route. Each has the lock that its sinks pass on.
     writers: Vec<(Running, Arc<Mutex<Resends>>)>,
     readers: Vec<Running>,
-    published: watch::Sender<Readers>,
+    published: watch::Sender<Arc<Readers>>,
 }
 
 impl Gateway {
@@ -86,7 +86,8 @@ impl Gateway {
         let mut start = |route| Running::start(route, &mut tasks);
         let writers = Vec::from_iter(writers.iter().map(|writer| (start(writer), Arc::default())));
         let readers = Vec::from_iter(readers.iter().map(start));
-        let published = watch::Sender::new(readers.iter().map(reader_of_path).collect());
+        let all = Vec::from_iter(readers.iter().map(reader_of_path));
+        let published = watch::Sender::new(Arc::new(Readers::new(all)));
         let mut gateway = Self {
             tasks,
             writers,
@@ -159,9 +160,9 @@ impl Gateway {
     pub(super) fn reload_reader(&mut self, reader: usize, spec: &Arc<RouteSpec>) {
         self.readers[reader].spec = Arc::clone(spec);
         self.readers[reader].reload();
-        let edited = reader_of_path(&self.readers[reader]);
-        self.published
-            .send_modify(|readers| readers[reader] = edited);
+        let mut all = self.published.borrow().to_vec();
+        all[reader] = reader_of_path(&self.readers[reader]);
+        self.published.send_replace(Arc::new(Readers::new(all)));
     }
 }
 
