@@ -32,6 +32,9 @@ use crate::message::resync::ResyncRequests;
 /// its topic.
 pub const REMOVED_FILTER: &str = "was queued for a filter that no route has any more";
 
+/// The number of pushed messages at which a filtered one makes the handle pass them on without a poll.
+const EARLY_BATCH: usize = 32;
+
 /// Feeds messages into a route and receives their acknowledgements.
 ///
 /// Use one handle per session, link or consumer. [`push`](Self::push) adds messages to the handle's
@@ -61,6 +64,16 @@ struct ActiveSource {
     is_sender_blocked: bool,
     has_room: bool,
     requests: Option<OpenRequests>,
+}
+
+impl ActiveSource {
+    /// Moves the pushed messages into the route. `settings` are those that the handle was made with.
+    fn pass_on(&mut self, shared: &mut Shared, settings: &RouteSettings, now: Instant) {
+        shared.core.protect_late(&mut self.pushed, settings);
+        shared
+            .core
+            .append_to_backlog(self.id, &mut self.pushed, now);
+    }
 }
 
 impl SourceHandle {
@@ -115,7 +128,22 @@ impl SourceHandle {
             return splitter.push(tag, Arc::unwrap_or_clone(envelope));
         }
         let message = self.filter(tag, envelope, true);
+        let is_filtered = matches!(message.verdict.as_deref(), Some((Outcome::Filtered, _)));
         self.enqueue(message);
+        if is_filtered {
+            self.pass_on_early();
+        }
+    }
+
+    /// Lets the route free filtered messages before the next poll, which still reports them.
+    ///
+    /// Where many routes choose by content, each has a copy of every message of one read. Together
+    /// they would exceed the processor's cache.
+    fn pass_on_early(&mut self) {
+        let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
+        if active.pushed.len() >= EARLY_BATCH {
+            engine.update(|shared, now| active.pass_on(shared, &self.ends.0.settings, now));
+        }
     }
 
     /// Adds a message that the adapter could not convert. `partial` holds the parts that could be
@@ -171,9 +199,7 @@ impl SourceHandle {
             Some(collect(&mut engine.lock()))
         } else {
             engine.update(|shared, now| {
-                let settings = &self.ends.0.settings;
-                shared.core.protect_late(&mut active.pushed, settings);
-                shared.core.append_to_backlog(id, &mut active.pushed, now);
+                active.pass_on(shared, &self.ends.0.settings, now);
                 collect(shared)
             })
         };

@@ -4,6 +4,7 @@ mod backlog;
 mod calls;
 mod defaults;
 mod failures;
+mod filtering;
 mod limits;
 mod queues;
 mod report;
