@@ -201,11 +201,15 @@ struct RouteInputs {
 
 impl RouteInputs {
     /// Returns the position in `busy` of the input to a route, and opens the input if necessary.
-    fn activate(&mut self, routes: &IngressRoutes, index: usize) -> usize {
-        let position = self
-            .busy
-            .iter()
-            .position(|input| input.index == Some(index));
+    ///
+    /// The routes of one topic become busy in their order, so the search starts at the `expected`
+    /// position. Otherwise a message would cost the square of the routes that it matches.
+    fn activate(&mut self, routes: &IngressRoutes, index: usize, expected: usize) -> usize {
+        let is_input = |position: &usize| self.busy[*position].index == Some(index);
+        let position = match (expected..self.busy.len()).find(is_input) {
+            None if !self.idle.contains_key(&index) => (0..expected).find(is_input),
+            found => found,
+        };
         position.unwrap_or_else(|| {
             let idle = self.idle.remove(&index);
             let open = || RouteInput::new(&routes.routes[index], index);
@@ -256,12 +260,14 @@ impl SessionIngress {
         let Some(inputs) = &mut self.inputs else {
             return;
         };
+        let mut expected = 0;
         for match_index in 0..inputs.matches.len() {
             let index = inputs.matches[match_index];
             if serial.is_some() {
                 inputs.uses_several_routes |= *inputs.first_route.get_or_insert(index) != index;
             }
-            let position = inputs.activate(&self.routes, index);
+            let position = inputs.activate(&self.routes, index, expected);
+            expected = position + 1;
             let Some(topic) = &inputs.topic else {
                 return;
             };
