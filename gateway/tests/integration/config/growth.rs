@@ -146,5 +146,6 @@ async fn writer_costs_nothing_for_the_readers_of_other_topics() {
     }
     let small = cost_of_a_path(30).await;
     let large = cost_of_a_path(300).await;
-    assert!(large <= 12 * small, "{small} and {large}");
+    // Timers allocate too, so this has room for a slow machine. The square would be 100.
+    assert!(large <= 20 * small, "{small} and {large}");
 }

@@ -238,7 +238,11 @@ async fn message_from_a_former_filter_of_its_writer_reaches_its_reader() {
     let gateway = TestTopology::start(&tables(&readers)).await;
     let mut plant = gateway.sink("plant");
     let mut yard = gateway.sink("yard");
-    let messages = [numbered(0), message("yard.gate", "open"), numbered(1)];
+    // A repeated value is only for a reader that stores values.
+    yard.request_resync();
+    let mut gate = message("yard.gate", "open");
+    Resent::Value.mark(&mut gate);
+    let messages = [numbered(0), gate, numbered(1)];
     let sent = gateway.offer("devices", messages);
     assert_eq!(plant.accept().await.payload, "0");
     assert_eq!(yard.accept().await.payload, "open");

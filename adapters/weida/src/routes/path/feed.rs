@@ -213,14 +213,12 @@ impl Feed {
 
     /// Returns whether the reader gets a message that its filters match. A value that only repeats an
     /// earlier one is for the readers that store values.
-    pub(super) fn wants(&self, resent: Option<Resent>) -> bool {
+    pub(super) fn wants(&mut self, resent: Option<Resent>) -> bool {
         let is_new = match resent {
             None | Some(Resent::MaybeNew) => true,
             Some(Resent::Value | Resent::ToOrigin) => false,
         };
-        let stores_values = || self.resync.iter().any(|requests| requests.count() > 0);
-
-        !self.is_removed && (is_new || stores_values())
+        !self.is_removed && (is_new || self.resync_requests().count() > 0)
     }
 
     /// Pushes a message that the writer keeps until the reader reports `tag`.
@@ -304,8 +302,11 @@ impl Feed {
     /// Tells the reader that its source holds state. Returns `Ready` if it has asked for that state
     /// since the last call.
     pub(super) fn poll_resync(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.resync_requests().poll_next(cx)
+    }
+
+    fn resync_requests(&mut self) -> &mut ResyncRequests {
         let source = &self.target.source;
-        let requests = self.resync.get_or_insert_with(|| source.resync_requests());
-        requests.poll_next(cx)
+        self.resync.get_or_insert_with(|| source.resync_requests())
     }
 }
