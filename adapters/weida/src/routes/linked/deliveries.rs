@@ -32,6 +32,9 @@ const MAX_ANSWERED: usize = 1024;
 /// How long a closed sink waits for the results of messages. The route sends them again after that.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How often an ending stream looks for cancelled requests, which nothing signals.
+pub(super) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 struct Pending {
     id: DeliveryId,
     deadline: Option<Instant>,

@@ -13,7 +13,7 @@ use tokio_util::task::TaskTracker;
 use weida::codes;
 use weida_engine::{Completer, ConnectionState, Delivery, Outcome, Refusal, SinkHandle, Untrusted};
 
-use super::deliveries::{Deliveries, Notice};
+use super::deliveries::{CANCEL_CHECK_INTERVAL, Deliveries, Notice};
 use crate::config::SinkConfig;
 use crate::errors::SendFailure;
 use crate::link::frame::{Frame, RefusalCode};
@@ -142,6 +142,7 @@ impl Responders {
                     Ok(Some(Notice::Resync(_)) | None) => {}
                     Err(end) => break Some(end),
                 },
+                () = sleep(CANCEL_CHECK_INTERVAL), if queued.is_closed() => {}
             }
         };
         self.remove(path, &mut queued);

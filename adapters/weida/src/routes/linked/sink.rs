@@ -2,7 +2,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::Fuse;
@@ -13,16 +12,13 @@ use tokio_util::sync::CancellationToken;
 use weida::codes;
 use weida_engine::{AckOn, Route, SinkHandle};
 
-use super::deliveries::{Deliveries, Notice};
+use super::deliveries::{CANCEL_CHECK_INTERVAL, Deliveries, Notice};
 use crate::config::SinkConfig;
 use crate::link::frame::{Frame, Purpose};
 use crate::link::remote::{ConnectionLease, Opener, Remote};
 use crate::link::stream::LinkStream;
 use crate::routes::resync::forward_requests;
 use crate::routes::route::WeidaRoute;
-
-/// How often an ending stream looks for cancelled requests, which nothing signals.
-const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Sends a route's messages to a hub, on one stream after the other.
 pub(crate) struct LinkSink {
