@@ -62,6 +62,7 @@ build_static() (
         mkdir -p "$folder"
         for name in memcpy memmove memcmp bcmp; do
             ar p "$llvm_libc" "$name.cpp.o" >"$folder/$name.o"
+            [ -s "$folder/$name.o" ] || { echo "$0: $llvm_libc has no $name" >&2; exit 1; }
             flags+=(-C "link-arg=$folder/$name.o")
         done
     fi
