@@ -46,7 +46,7 @@ require_compiler() {
 
 # Builds the static program that these arguments of `cargo rustc` name, for the selected architecture.
 build_static() (
-    local linker="CARGO_TARGET_${triple//-/_}_LINKER" folder name
+    local linker="CARGO_TARGET_${triple//-/_}_LINKER" folder objects=({memcpy,memmove,memcmp,bcmp}.cpp.o)
     if [ -n "$cross_prefix" ]; then
         export "${linker^^}=${cross_prefix}gcc"
         # Otherwise the crate `cc` derives its compiler from the linker, and uses glibc's headers.
@@ -59,12 +59,11 @@ build_static() (
     if [ "$arch" = x86_64 ]; then
         flags+=(-C llvm-args=--max-store-memcpy=32)
         folder="$(realpath -m "${CARGO_TARGET_DIR:-target}/$triple/llvm-libc")"
+        rm -rf "$folder"
         mkdir -p "$folder"
-        for name in memcpy memmove memcmp bcmp; do
-            ar p "$llvm_libc" "$name.cpp.o" >"$folder/$name.o"
-            [ -s "$folder/$name.o" ] || { echo "$0: $llvm_libc has no $name" >&2; exit 1; }
-            flags+=(-C "link-arg=$folder/$name.o")
-        done
+        # As a library of their own, they precede musl on the linker's command line.
+        (cd "$folder" && ar x "$llvm_libc" "${objects[@]}" && ar rcs libllvm-memory.a "${objects[@]}")
+        flags+=(-L "native=$folder" -l static:+whole-archive=llvm-memory)
     fi
     cargo rustc --locked --target "$triple" "$@" -- "${flags[@]}"
 )
