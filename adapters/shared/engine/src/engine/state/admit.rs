@@ -71,8 +71,9 @@ impl RouteCore {
         let must_be_kept = |message: &PendingMessage| {
             message.envelope.is_adopted() && !message.envelope.is_kept_while_room()
         };
-        let must_spool =
-            self.is_stopped() && !self.settings.source_is_queue && batch.iter().any(must_be_kept);
+        let must_spool = self.is_stopped()
+            && !self.settings.source_is_queue
+            && (self.sources.has_backlog_to_spool(id) || batch.iter().any(must_be_kept));
         self.sources.set_must_spool(id, must_spool);
         self.sources.append(id, batch, now);
         self.sources.prioritize(id);

@@ -98,6 +98,12 @@ impl Sources {
         self.slab[id].must_spool = must_spool;
     }
 
+    /// Returns whether a source that [must spool](Self::set_must_spool) still has a backlog.
+    pub(super) fn has_backlog_to_spool(&self, id: SourceId) -> bool {
+        let source = &self.slab[id];
+        source.must_spool && !source.backlog.is_empty()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &Source> {
         self.slab.iter().map(|(_, source)| source)
     }

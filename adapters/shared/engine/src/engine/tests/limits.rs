@@ -383,3 +383,25 @@ async fn paused_route_spools_what_has_arrived_without_an_acknowledgement() {
         assert_eq!(delivered, [0, 1, 2, 3, 4]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn later_acknowledged_message_does_not_keep_a_burst_from_the_spool_of_a_paused_route() {
+    const BURST: u64 = 10_000;
+    let mut route = Route::new(|settings| {
+        settings.overflow = Overflow::Spill;
+        settings.plan = DeliveryPlan::AtLeastOnce(Keeps::All);
+    });
+    route.engine.set_paused(true);
+    for _ in 0..BURST {
+        let mut envelope = message("a", 0);
+        envelope.source_mode = SourceMode::Unacknowledged;
+        route.source.push(None, envelope);
+    }
+    route.source.acks(&mut Vec::new()).now_or_never();
+    assert!(route.source.backlog() > 0, "one write takes only a part");
+
+    route.send("a", [1]);
+    route.acks().await;
+    assert_eq!(route.source.backlog(), 0);
+    assert_eq!(route.engine.counters().spooled, BURST + 1);
+}
