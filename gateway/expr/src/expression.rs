@@ -10,7 +10,7 @@ use cel::{IdedExpr, ParseError};
 use crate::document::Projection;
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{ENV, Pattern};
-use crate::optimize::{index_fields, join_loops, waive_charges};
+use crate::optimize::{index_fields, join_loops, replace_orderings, waive_charges};
 use crate::rewrite::{Rewriter, children};
 use crate::types::{self, Types};
 use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH};
@@ -182,6 +182,7 @@ fn compile(text: &str, variables: &[&str]) -> Result<Compiled, CompileError> {
     let mut optimized = tree.clone();
     let is_reordered = join_loops(&mut optimized);
     waive_charges(&mut optimized, None);
+    replace_orderings(&mut optimized);
     index_fields(&mut optimized);
     Ok(Compiled {
         types,

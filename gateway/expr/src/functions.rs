@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::cell::Cell;
+use std::cmp::Ordering;
 use std::sync::{Arc, LazyLock};
 
 use cel::common::ast::operators;
@@ -47,6 +48,22 @@ const ARITHMETIC: [(&str, &str, Function); 5] = [
     (operators::MODULO, "@%", arithmetic::<'%'>),
 ];
 
+/// The ordering operators of CEL, and the functions that [`crate::optimize`] replaces them with.
+pub(crate) const ORDERINGS: [(&str, &str, Function); 4] = [
+    (operators::LESS, "@<", |args| {
+        compare(&args, Ordering::is_lt)
+    }),
+    (operators::LESS_EQUALS, "@<=", |args| {
+        compare(&args, Ordering::is_le)
+    }),
+    (operators::GREATER, "@>", |args| {
+        compare(&args, Ordering::is_gt)
+    }),
+    (operators::GREATER_EQUALS, "@>=", |args| {
+        compare(&args, Ordering::is_ge)
+    }),
+];
+
 type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
 
 pub(crate) static ENV: LazyLock<Arc<Env>> =
@@ -76,7 +93,8 @@ fn environment() -> Result<Env, DeclarationError> {
         (NUMERAL, numeral),
         (MATCHES, matches),
     ];
-    let replacements = ARITHMETIC.map(|(_, name, function)| (name, function));
+    let replacements = ARITHMETIC.into_iter().chain(ORDERINGS);
+    let replacements = replacements.map(|(_, name, function)| (name, function));
     for (name, function) in inserted.into_iter().chain(replacements) {
         env.add_overload(name, name, vec![DYN_TYPE, DYN_TYPE], function)?;
     }
@@ -194,6 +212,23 @@ fn arithmetic<'b, 'v, const OPERATOR: char>(args: Vec<CowVal<'b, 'v>>) -> CallRe
         }
         _ => Err(wrong_types(&OPERATOR.to_string(), &args)),
     }
+}
+
+/// Returns whether the order of two values `holds`. A NaN has no order with any number.
+fn compare<'b, 'v>(args: &[CowVal<'b, 'v>], holds: fn(Ordering) -> bool) -> CallResult<'b, 'v> {
+    let left = args[0].as_ref();
+    let right = args[1].as_ref();
+    let is_true = match left.as_comparer().map(|left| left.compare(right)) {
+        Some(Ok(order)) => holds(order),
+        _ if double(left).is_some() && double(right).is_some() => false,
+        _ => return Err(wrong_types("a comparison", args)),
+    };
+    let result = if is_true {
+        &CelBool::TRUE
+    } else {
+        &CelBool::FALSE
+    };
+    Ok(CowVal::Borrowed(result))
 }
 
 fn wrong_types(function: &str, args: &[CowVal<'_, '_>]) -> ExecutionError {

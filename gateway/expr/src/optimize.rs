@@ -4,7 +4,7 @@
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, operators};
 
-use crate::functions::{CHARGE, REPEAT, SPEND, is_mixed_arithmetic};
+use crate::functions::{CHARGE, ORDERINGS, REPEAT, SPEND, is_mixed_arithmetic};
 use crate::rewrite::{borrowed_variable, children, without_charges, wrap};
 
 const COMPARISONS: [&str; 6] = {
@@ -39,6 +39,20 @@ pub(crate) fn index_fields(tree: &mut IdedExpr) {
             target: None,
             args: vec![std::mem::take(&mut *select.operand), field],
         });
+    }
+}
+
+/// Replaces `<`, `<=`, `>` and `>=` with functions.
+///
+/// For these operators, the interpreter allocates an error message even if the comparison succeeds.
+pub(crate) fn replace_orderings(tree: &mut IdedExpr) {
+    for child in children(&mut tree.expr) {
+        replace_orderings(child);
+    }
+    if let Expr::Call(call) = &mut tree.expr
+        && let Some((_, function, _)) = ORDERINGS.iter().find(|(name, ..)| *name == call.func_name)
+    {
+        (*function).clone_into(&mut call.func_name);
     }
 }
 

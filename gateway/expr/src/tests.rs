@@ -921,6 +921,43 @@ fn expression_text() -> impl Strategy<Value = String> {
         })
 }
 
+/// Checks that an expression has the same result with and without optimization, if it compiles.
+fn assert_optimized_like_written(text: &str) {
+    let Ok(optimized) = Expression::compile(text) else {
+        return;
+    };
+    let mut written = Expression::compile_with(text, &crate::VARIABLES).unwrap();
+    let compiled = Arc::get_mut(&mut written.0).unwrap();
+    compiled.optimized = compiled.tree.clone();
+    let envelope = message(r#"{"a":1,"b":-2.5,"s":"x","l":[1,{"a":2},""],"m":{"a":{}}}"#);
+    let [optimized, written] = [optimized, written].map(|expression| {
+        let scope = Scope::new(&envelope, &expression.0.reads, &[], None, None);
+        scope.evaluate(&expression, |value| Ok(output::display(value)))
+    });
+    assert_eq!(optimized, written, "{text}");
+}
+
+#[test]
+fn replaced_orderings_agree_with_the_operators() {
+    assert!(format!("{:?}", compile("json.a < 2").0.optimized).contains("@<"));
+    assert_eq!(eval("double('NaN') >= json", "1"), "false");
+    let values = [
+        "json.a",
+        "json.b",
+        "dyn(1u)",
+        "dyn(double('NaN'))",
+        "json.s",
+        "json.l",
+    ];
+    for operator in ["<", "<=", ">", ">="] {
+        for left in values {
+            for right in values {
+                assert_optimized_like_written(&format!("{left} {operator} {right}"));
+            }
+        }
+    }
+}
+
 /// Overwrites some bytes of `seed`, and may cut it short.
 fn mutations(seed: impl Strategy<Value = Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     let byte = prop_oneof![
@@ -951,17 +988,7 @@ proptest! {
 
     #[test]
     fn optimized_expressions_have_the_value_of_the_written_ones(text in expression_text()) {
-        if let Ok(optimized) = Expression::compile(&text) {
-            let mut written = Expression::compile_with(&text, &crate::VARIABLES).unwrap();
-            let compiled = Arc::get_mut(&mut written.0).unwrap();
-            compiled.optimized = compiled.tree.clone();
-            let envelope = message(r#"{"a":1,"b":-2.5,"s":"x","l":[1,{"a":2},""],"m":{"a":{}}}"#);
-            let [optimized, written] = [optimized, written].map(|expression| {
-                let scope = Scope::new(&envelope, &expression.0.reads, &[], None, None);
-                scope.evaluate(&expression, |value| Ok(output::display(value)))
-            });
-            prop_assert_eq!(optimized, written);
-        }
+        assert_optimized_like_written(&text);
     }
 
     #[test]
