@@ -251,6 +251,10 @@ impl RouteCore {
         if self.controls.is_spool_locked() {
             return Admission::Wait;
         }
+        // Where routes choose by content, most messages end here.
+        if self.needs_no_entry(message) && !self.is_stopped() {
+            return Admission::Queue;
+        }
         let usage = self.usage();
         let check = AdmissionCheck {
             message,
@@ -278,6 +282,13 @@ impl RouteCore {
             now,
         };
         check.decide()
+    }
+
+    /// Returns whether a message is filtered, and neither `report` nor a requester waits for it.
+    fn needs_no_entry(&self, message: &PendingMessage) -> bool {
+        matches!(message.verdict.as_deref(), Some((Outcome::Filtered, _)))
+            && !message.is_request
+            && self.settings.report.is_none()
     }
 
     fn key_isolation(&self, message: &PendingMessage) -> KeyIsolation {
@@ -318,13 +329,11 @@ impl RouteCore {
             self.sources.push_request(id, message);
             return;
         }
-        self.track_value(&mut message, now);
-        let verdict = message.verdict.take();
-        let is_filtered = matches!(verdict.as_deref(), Some((Outcome::Filtered, _)));
-        // Where routes choose by content, most messages end here. Only `report` needs their entry.
-        if is_filtered && matches!(admission, Admission::Queue) && self.settings.report.is_none() {
+        if matches!(admission, Admission::Queue) && self.needs_no_entry(&message) {
             return self.finish_filtered(id, message, now);
         }
+        self.track_value(&mut message, now);
+        let verdict = message.verdict.take();
         let passes = matches!(admission, Admission::PassBacklog);
         // The spool has no room for this message, so it must not get a row later either.
         if passes && message.envelope.is_kept_while_room() {
