@@ -46,7 +46,7 @@ require_compiler() {
 
 # Builds the static program that these arguments of `cargo rustc` name, for the selected architecture.
 build_static() (
-    local linker="CARGO_TARGET_${triple//-/_}_LINKER" folder objects=({memcpy,memmove,memcmp,bcmp}.cpp.o)
+    local linker="CARGO_TARGET_${triple//-/_}_LINKER" folder scratch objects=({memcpy,memmove,memcmp,bcmp}.cpp.o)
     if [ -n "$cross_prefix" ]; then
         export "${linker^^}=${cross_prefix}gcc"
         # Otherwise the crate `cc` derives its compiler from the linker, and uses glibc's headers.
@@ -59,10 +59,13 @@ build_static() (
     if [ "$arch" = x86_64 ]; then
         flags+=(-C llvm-args=--max-store-memcpy=32)
         folder="$(realpath -m "${CARGO_TARGET_DIR:-target}/$triple/llvm-libc")"
-        rm -rf "$folder"
         mkdir -p "$folder"
-        # As a library of their own, they precede musl on the linker's command line.
-        (cd "$folder" && ar x "$llvm_libc" "${objects[@]}" && ar rcs libllvm-memory.a "${objects[@]}")
+        # As a library of their own, they precede musl on the linker's command line. Another build may
+        # be linking it, so it is replaced in one step.
+        scratch="$(mktemp -d -p "$folder")"
+        (cd "$scratch" && ar x "$llvm_libc" "${objects[@]}" && ar rcs libllvm-memory.a "${objects[@]}")
+        mv "$scratch/libllvm-memory.a" "$folder"
+        rm -r "$scratch"
         flags+=(-L "native=$folder" -l static:+whole-archive=llvm-memory)
     fi
     cargo rustc --locked --target "$triple" "$@" -- "${flags[@]}"
