@@ -69,9 +69,10 @@ impl Drop for Disk {
 
 fn config(sync: &str) -> String {
     let port = free_port();
+    let listener_port = free_port();
     format!(
         "gateway.data_dir = 'data'\nadmin.bind = '127.0.0.1:0'\nstore.sync = '{sync}'\n\
-         [[listener]]\nname = 'mqtt'\nprotocol = 'mqtt'\nbind = '127.0.0.1:0'\n\
+         [[listener]]\nname = 'mqtt'\nprotocol = 'mqtt'\nbind = '127.0.0.1:{listener_port}'\n\
          auth = ['anonymous']\nanonymous_sessions = true\nsession_expiry_max = '1h'\n\
          mqtt.durable_sessions = 'best-effort'\n\
          [[acl]]\nprincipals = ['anonymous']\npublish = ['#']\nsubscribe = ['#']\n\
@@ -167,18 +168,21 @@ async fn store_without_syncs_keeps_what_is_older_than_30_seconds() {
 async fn gateway_runs_on_a_read_only_disk_and_recovers_with_it() {
     let disk = Disk::new();
     let gateway = start_with_session(&disk, "group").await;
-    let mut client = Client::connect(gateway.mqtt_address(), ConnectOptions::v5("w")).await;
+    let address = gateway.mqtt_address();
+    let mut client = Client::connect(address, ConnectOptions::v5("w")).await;
     publish(&mut client, 0).await;
     disk.cut_power(gateway);
     disk.run("mount -o remount,ro data");
 
     let gateway = disk.start("group").await;
     gateway.wait_for_metric(QUEUED, 1.0).await;
-    let status = "/api/v1/status";
+    // The disk cannot hold the admin socket, and without a token the status shows no reasons.
     gateway
-        .wait_for_page(status, "Read-only file system", TIMEOUT)
+        .wait_for_page("/api/v1/status", "store_failing", TIMEOUT)
         .await;
-    let mut client = Client::connect(gateway.mqtt_address(), ConnectOptions::v5("w")).await;
+    let error = gateway.wait_for_log("STO001").await["err"].to_string();
+    assert!(error.contains("Read-only file system"), "{error}");
+    let mut client = Client::connect(address, ConnectOptions::v5("w")).await;
     client.subscribe("live", QoS::AtMostOnce).await;
     client.publish("live", b"1", QoS::AtMostOnce).await;
     assert_eq!(client.next_message().await.payload, &b"1"[..]);
