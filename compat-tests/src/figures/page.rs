@@ -39,7 +39,7 @@ divided by the reference in each round, with its range. Higher is better for rat
 memory. A latency names the share of messages that arrived if any were lost.
 
 Each table names its command, commit and machine. Compare figures only within a table: Mosquitto
-(2.0.20) needs system calls for each message, so its peak rates differ twofold between machines.
+(2.0.20) needs system calls for each message, so its peak rates differ widely between machines.
 `compat-tests/bench all` measures every table and writes this page. `--case NAME` runs one row.
 ";
 
@@ -50,9 +50,9 @@ Unlike the baseline, a push has a header, a path lookup and a queue, and a reque
 
 const MQTT: &str = "
 The gateway as a broker, with one publisher and 64 B payloads. For `MQTT to weida`, Mosquitto delivers
-to an MQTT subscriber. It keeps persistent sessions in memory, and the gateway on disk. The load
-generator limits the connect rate, as a server that parses nothing shows. An idle connection has no
-buffers.
+to an MQTT subscriber. It keeps persistent sessions in memory, and the gateway on disk. A server
+that parses nothing shows the highest connect rate that the load generator reaches. An idle connection
+has no buffers.
 
 The 19,000 clients have one subscription each, and together receive 1,000 QoS 1 messages a second for
 two minutes. After a restart, each reconnects within a second. Only `max_sessions` is raised.
