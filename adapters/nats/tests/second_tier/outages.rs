@@ -1,24 +1,25 @@
 //! Tests of server crashes, restarts and network failures.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use weida_engine::adapter::memory::{EgressProbe, IngressProbe};
+use weida_engine::engine::RouteSettings;
 use weida_engine::metrics::BROKER_CONNECTS;
-use weida_engine::{MemoryRouteTable, Outcome};
+use weida_engine::{MemoryRouteTable, Outcome, SourceMode};
 use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::{TcpRelay, eventually, free_port};
 
 use crate::fixture::{
     Fixture, Server, TIMEOUT, Table, Version, broker_config, cluster_config, connect_client, core,
-    durable, envelope, next, push, stream, stream_sink, stream_source, subject_source, warm_up,
+    durable, envelope, next, stream, stream_sink, stream_source, subject_source, warm_up,
 };
 use crate::with_both;
 
@@ -78,7 +79,7 @@ async fn send_until_accepted(out: &watch::Receiver<EgressProbe>, payload: &str) 
     loop {
         let out = out.borrow().clone();
         // A killed gateway never responds.
-        let outcome = tokio::time::timeout(Duration::from_secs(2), out.push(message.clone())).await;
+        let outcome = timeout(Duration::from_secs(2), out.push(message.clone())).await;
         if outcome == Ok(Outcome::Accepted) {
             return;
         }
@@ -117,7 +118,7 @@ async fn kills_of_server_and_gateway_lose_no_message(version: Version) {
             tokio::time::sleep(Duration::from_millis(30)).await;
             gateways.kill_and_start_again(&server);
         };
-        tokio::time::timeout(TIMEOUT, async { tokio::join!(sends, kills) })
+        timeout(TIMEOUT, async { tokio::join!(sends, kills) })
             .await
             .unwrap();
         // A server persists acknowledgements with a delay, and loses them if it is killed before
@@ -211,6 +212,8 @@ async fn connection_and_subscription_counts(monitor: u16) -> (Value, Value) {
     (varz["connections"].clone(), varz["subscriptions"].clone())
 }
 
+/// The route does the retries, because it keeps the order of a key. If a resent message were
+/// overtaken by a later one, the sink would store it again to leave it last.
 async fn stream_stores_each_message_once_across_server_kills(version: Version) {
     let mut server = Server::start(version).await;
     connect_client(&server)
@@ -218,36 +221,45 @@ async fn stream_stores_each_message_once_across_server_kills(version: Version) {
         .create_stream("ORDERS", &["orders.>"])
         .await;
     let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 64);
+    let settings = RouteSettings {
+        max_in_flight: 64,
+        ..RouteSettings::default()
+    };
+    route_table.add_route("out", settings);
+    let mut source = route_table.context().source(&"out".into()).unwrap();
     let sink = stream_sink("out", stream("ORDERS"));
     let fixture = Fixture::start(&broker_config(&server), route_table, Vec::new(), vec![sink]);
     fixture.wait_connected("out").await;
+    let kills_left = Cell::new(3);
     let sends = async {
-        for round in 0..20 {
-            let messages = (0..100).map(|number| {
-                let out = &out;
-                let first = envelope("orders.x", format!("{round}-{number}"));
-                async move {
-                    // Resend the same message, as a route does without an acknowledgement.
-                    while push(out, first.clone()).await != Outcome::Accepted {
-                        tokio::time::sleep(Duration::from_millis(20)).await;
-                    }
-                }
-            });
-            join_all(messages).await;
+        let mut sent = 0;
+        while kills_left.get() > 0 {
+            for number in sent..sent + 100 {
+                let mut message = envelope("orders.x", number.to_string());
+                message.source_mode = SourceMode::Redelivers;
+                source.push(Some(number), message);
+            }
+            sent += 100;
+            let mut acks = Vec::new();
+            while acks.len() < 100 {
+                timeout(TIMEOUT, source.acks(&mut acks)).await.unwrap();
+            }
+            for ack in acks {
+                assert_eq!(ack.outcome, Outcome::Accepted);
+            }
         }
+        sent
     };
     let kills = async {
-        for _ in 0..3 {
+        while kills_left.get() > 0 {
             tokio::time::sleep(Duration::from_millis(150)).await;
             server.kill_and_restart().await;
+            kills_left.set(kills_left.get() - 1);
         }
     };
-    tokio::join!(sends, kills);
-    assert_eq!(
-        connect_client(&server).await.message_count("ORDERS").await,
-        2000
-    );
+    let (sent, ()) = tokio::join!(sends, kills);
+    let client = connect_client(&server).await;
+    assert_eq!(client.message_count("ORDERS").await, sent);
     fixture.stop().await;
 }
 
