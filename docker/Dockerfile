@@ -18,7 +18,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
 
 # ---- the image; docker/build begins here -------------------------------------------------------------------------
 FROM scratch
-ARG VERSION=0.3.0
+ARG VERSION=0.4.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="weida-gateway" \
       org.opencontainers.image.description="Routes messages between MQTT, AMQP, NATS, Kafka, ZeroMQ, HTTP and weida" \

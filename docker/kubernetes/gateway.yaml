@@ -99,7 +99,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: gateway
-          image: "weida-gateway:0.3.0"
+          image: "weida-gateway:0.4.0"
           imagePullPolicy: IfNotPresent
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,7 +1,7 @@
 //! Serves a queue whose messages survive a restart, until Ctrl-C.
 //!
 //! ```text
-//! cargo run -p weida-broker@0.3.0 --features store --example durable_queue -- 127.0.0.1:7443
+//! cargo run -p weida-broker@0.4.0 --features store --example durable_queue -- 127.0.0.1:7443
 //! ```
 #![expect(clippy::print_stdout, reason = "the example prints its address")]
 

@@ -1,7 +1,7 @@
 //! Answers the requests of a gateway through a tower timeout.
 //!
 //! ```text
-//! cargo run -p weida@0.3.0 --features tower --example answer -- 127.0.0.1:7444 sha256:GATEWAY
+//! cargo run -p weida@0.4.0 --features tower --example answer -- 127.0.0.1:7444 sha256:GATEWAY
 //! ```
 #![expect(clippy::print_stdout, reason = "the example prints its address")]
 

@@ -1,7 +1,7 @@
 //! Sends one command to an MQTT device through a gateway, and waits until the device has it.
 //!
 //! ```text
-//! cargo run -p weida@0.3.0 --example command -- 'weida://sha256:...@127.0.0.1:7443/commands' 7/open now
+//! cargo run -p weida@0.4.0 --example command -- 'weida://sha256:...@127.0.0.1:7443/commands' 7/open now
 //! ```
 
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //! `docs/guides/rust-programs.md#write-a-service` has the gateway's configuration.
 //!
 //! ```text
-//! cargo run -p weida@0.3.0 --example service -- 'weida://sha256:...@127.0.0.1:7443' 127.0.0.1:8080
+//! cargo run -p weida@0.4.0 --example service -- 'weida://sha256:...@127.0.0.1:7443' 127.0.0.1:8080
 //! curl http://127.0.0.1:8080/readings
 //! ```
 #![expect(clippy::print_stdout, reason = "the example prints what it does")]

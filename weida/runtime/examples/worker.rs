@@ -1,7 +1,7 @@
 //! A worker that takes jobs from a queue. Start several to share the work.
 //!
 //! ```text
-//! cargo run -p weida@0.3.0 --example worker -- 'weida://sha256:...@127.0.0.1:7443/jobs'
+//! cargo run -p weida@0.4.0 --example worker -- 'weida://sha256:...@127.0.0.1:7443/jobs'
 //! echo 12 | weida request 'weida://sha256:...@127.0.0.1:7443/jobs'
 //! ```
 #![expect(clippy::print_stdout, reason = "the example prints its result")]
