@@ -2,6 +2,7 @@
 //!
 //! `compat-tests/data-folders` has the folders that releases have written. They are only ever added.
 
+mod backlogs;
 mod crashed;
 mod stopped;
 mod support;
@@ -17,9 +18,12 @@ use weida_testkit::{Gateway, GatewayBuilder};
 use self::support::{copy_folder, files, kill};
 
 /// The saved folders, with a digest of their files.
-const SAVED: [(&str, Contents, &str); 2] = [
+const SAVED: [(&str, Contents, &str); 5] = [
     ("0.2.0", Contents::Stopped, "6f63d9c43f12e0c7"),
     ("0.2.0", Contents::Crashed, "2339892d5c4174a1"),
+    ("0.3.0", Contents::Stopped, "bb4074193e8bdfb7"),
+    ("0.3.0", Contents::Crashed, "d5fdf9b6b5921444"),
+    ("0.3.0", Contents::Backlogs, "2a13f8c0355b11e4"),
 ];
 
 /// What a folder holds.
@@ -27,13 +31,17 @@ const SAVED: [(&str, Contents, &str); 2] = [
 enum Contents {
     Stopped,
     Crashed,
+    Backlogs,
 }
 
 impl Contents {
+    const ALL: [Self; 3] = [Self::Stopped, Self::Crashed, Self::Backlogs];
+
     fn saved_folder(self, release: &str) -> PathBuf {
         match self {
             Self::Stopped => saved_folders().join(release),
             Self::Crashed => saved_folders().join(format!("{release}-crashed")),
+            Self::Backlogs => saved_folders().join(format!("{release}-backlogs")),
         }
     }
 
@@ -41,6 +49,7 @@ impl Contents {
         match self {
             Self::Stopped => Box::pin(stopped::fill(builder)).await,
             Self::Crashed => Box::pin(crashed::fill(builder)).await,
+            Self::Backlogs => Box::pin(backlogs::fill(builder)).await,
         }
     }
 
@@ -48,6 +57,7 @@ impl Contents {
         match self {
             Self::Stopped => Box::pin(stopped::expect_contents(builder)).await,
             Self::Crashed => Box::pin(crashed::expect_contents(builder)).await,
+            Self::Backlogs => Box::pin(backlogs::expect_contents(builder)).await,
         }
     }
 }
@@ -124,7 +134,7 @@ async fn saved_folders_open_with_all_their_contents() {
 /// With `WEIDA_SAVE_DATA_FOLDERS`, this also saves the released program's folders that are missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrade_keeps_everything_and_a_backup_undoes_it() {
-    for contents in [Contents::Stopped, Contents::Crashed] {
+    for contents in Contents::ALL {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         contents.fill(released(folder)).await;
@@ -146,7 +156,7 @@ async fn upgrade_keeps_everything_and_a_backup_undoes_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_loses_nothing_that_this_build_has_stored() {
-    for contents in [Contents::Stopped, Contents::Crashed] {
+    for contents in Contents::ALL {
         let folder = tempfile::tempdir().unwrap();
         contents.fill(Gateway::builder_in(folder.path())).await;
         expect_safe_rollback(contents, folder.path()).await;

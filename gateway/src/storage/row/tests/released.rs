@@ -9,7 +9,8 @@ use weida_engine::engine::{Ordering, Unroutable};
 use super::*;
 
 /// The number of variants that each released format has of the enums in [`variant_counts`].
-const RELEASED_VARIANTS: &[(u64, [usize; 7])] = &[(3, [3, 6, 4, 4, 3, 3, 3])];
+const RELEASED_VARIANTS: &[(u64, [usize; 7])] =
+    &[(3, [3, 6, 4, 4, 3, 3, 3]), (4, [3, 8, 4, 4, 3, 3, 3])];
 
 fn variant_counts() -> [usize; 7] {
     [
@@ -123,6 +124,12 @@ fn variants_of_format_3_keep_their_numbers() {
     );
     let unroutable = [Unroutable::Retry, Unroutable::DeadLetter, Unroutable::Drop];
     assert_encoding(&unroutable, &[0, 1, 2]);
+}
+
+#[test]
+fn variants_of_format_4_keep_their_numbers() {
+    assert_encoding(&SourceRow::WhileRoom(KindRow::Live, None), &[6, 1, 0]);
+    assert_encoding(&SourceRow::PassedOn, &[7]);
 }
 
 #[test]
