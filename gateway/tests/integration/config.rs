@@ -18,3 +18,4 @@ mod reference;
 mod reference_pages;
 mod rules;
 mod sockets;
+mod terms;

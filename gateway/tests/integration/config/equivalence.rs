@@ -10,7 +10,7 @@ use weida_gateway::registry;
 use crate::common::config::{diagnostics, load_with};
 
 /// One end of a route: its name in this test, the tables that it needs, and its own table.
-type End = (&'static str, &'static str, &'static str);
+pub(super) type End = (&'static str, &'static str, &'static str);
 
 const MQTT: &str = "[[broker]]\nname = 'in'\nurl = 'mqtt://in'";
 const CLEAN_START: &str = "[[broker]]\nname = 'in'\nurl = 'mqtt://in'\nmqtt.clean_start = true";
@@ -31,7 +31,7 @@ const WEB: &str =
 const PEERS: &str = "[[listener]]\nname = 'in'\nprotocol = 'weida'\nbind = '127.0.0.1:1'";
 const TRUST: &str = "[identity]\ntrust = ['sha256:abababababababababababababababababababababababababababababababab']";
 
-const SOURCES: [End; 19] = [
+pub(super) const SOURCES: [End; 19] = [
     ("MQTT broker", MQTT, "broker = 'in', topic = '#'"),
     ("MQTT QoS 0", MQTT, "broker = 'in', topic = '#', qos = 0"),
     (
@@ -74,7 +74,7 @@ const SOURCES: [End; 19] = [
 ];
 
 /// Two destinations that confirm messages, of which MQTT has live data, and one that does not.
-const DESTINATIONS: [End; 3] = [
+pub(super) const DESTINATIONS: [End; 3] = [
     (
         "MQTT broker",
         "[[broker]]\nname = 'out'\nurl = 'mqtt://out'",
@@ -93,7 +93,7 @@ const DESTINATIONS: [End; 3] = [
 ];
 
 /// The keys that decide on the guarantee. Each is tried with every destination.
-const GUARANTEE_KEYS: &[&str] = &[
+pub(super) const GUARANTEE_KEYS: &[&str] = &[
     "",
     "delivery = 'at-least-once'",
     "delivery = 'at-most-once'",
@@ -192,7 +192,7 @@ fn verdict(text: &str) -> Result<(AckOn, String), BTreeSet<&'static str>> {
 }
 
 /// Returns a direct route with `keys`, and the same route split at a path.
-fn direct_and_split(source: End, destination: End, keys: &str) -> [String; 2] {
+pub(super) fn direct_and_split(source: End, destination: End, keys: &str) -> [String; 2] {
     let (_, source_tables, from) = source;
     let (_, destination_tables, to) = destination;
     let start = format!(
