@@ -110,13 +110,16 @@ impl UrlArgument {
             server,
             path: [path, resource].concat(),
         };
-        // Many clients write `tcp://` for any protocol.
+        // Many clients write `tcp://` or `tls://` for any protocol.
         let adapters = crate::registry::adapters();
         let setups = adapters.iter().filter_map(|adapter| adapter.setup);
         let setups = setups.filter(|setup| !setup.is_destination_only());
         let mut schemes = setups.flat_map(|setup| setup.schemes);
         match schemes.find(|other| other.port == Some(port) && other.name == other.written) {
-            Some(&other) if scheme.port.is_none() => {
+            Some(&other)
+                if scheme.port.is_none()
+                    || (scheme.name == "tls" && other.tls && other != scheme) =>
+            {
                 let suggested = Self {
                     scheme: other,
                     ..url

@@ -179,6 +179,18 @@ fn adapter_for_url<'a>(
         return None;
     }
 
+    if let Some(adapter) = selected
+        && !has_login
+        && let Some(authority) = url.strip_prefix("tls://")
+        && let Some(usual) = other_broker_with_tls(authority, adapter, brokers)
+    {
+        report!(out, error "E044" at location,
+            "`tls://` selects {}, but this is the port of another protocol", adapter.title;
+            help: "write `url = \"{}://{authority}\"`, or else add `protocol = {:?}`",
+                usual.written, adapter.protocol);
+        return None;
+    }
+
     if selected.is_none() {
         report_unknown_scheme(scheme, brokers, location, out);
     }
@@ -208,6 +220,23 @@ fn scheme_for_port(authority: &str, brokers: &[&AnyAdapter]) -> Option<&'static 
         .copied()
         .flat_map(usual_schemes)
         .find(|usual| usual.port == Some(port))
+}
+
+/// Returns the TLS scheme of another message broker, if `authority` has its usual port. Client
+/// libraries write `tls://` for these too. Any protocol may share the port of HTTPS.
+fn other_broker_with_tls(
+    authority: &str,
+    selected: &AnyAdapter,
+    brokers: &[&AnyAdapter],
+) -> Option<&'static UrlScheme> {
+    let mut others = brokers.to_vec();
+    others.retain(|adapter| {
+        let is_broker = adapter
+            .setup
+            .is_some_and(|setup| !setup.is_destination_only());
+        is_broker && adapter.protocol != selected.protocol
+    });
+    scheme_for_port(authority, &others).filter(|usual| usual.tls)
 }
 
 /// Returns whether the table lacks the first of the options that `adapter` requires.

@@ -408,6 +408,7 @@ fn errors_name_the_flag_and_never_the_password() {
     for (arguments, code, expected) in [
         ("--from mqtt://a --to nats://b", 2, "needs --topic"),
         ("--from tcp://a:1883 --to nats://b", 2, "use `mqtt://a`"),
+        ("--from tls://a:8883 --to nats://b", 2, "use `mqtts://a`"),
         (
             "--from nats://a --topic a,b --to mqtt://b",
             0,

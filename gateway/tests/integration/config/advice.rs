@@ -514,6 +514,8 @@ fn suggested_address_keeps_tls() {
         ("url = 'SASL_SSL://h:9092'", "kafkas://h:9092"),
         ("url = 'SASL_PLAINTEXT://h:9092'", "kafka://h:9092"),
         ("url = 'ssl://h:1883'", "mqtts://h:1883"),
+        ("url = 'tls://h:8883'", "mqtts://h:8883"),
+        ("url = 'tls://h:5671'", "amqps://h:5671"),
         ("url = 'AMQPS://h:5672'", "amqps://h:5672"),
         ("url = 'nats+tls://h:4222'", "tls://h:4222"),
         ("url = 'h:9092'\ntls = {}", "kafkas://h:9092"),
@@ -529,6 +531,17 @@ fn suggested_address_keeps_tls() {
         let found = diagnostics(check(&format!("[[broker]]\nname = 'b'\n{keys}")));
         let is_suggested = found.iter().any(|entry| entry.help.contains(suggested));
         assert!(is_suggested, "{}", found.to_text(false));
+    }
+}
+
+#[test]
+fn tls_scheme_stays_valid_on_an_unusual_port() {
+    for keys in [
+        "url = 'tls://h:443'",
+        "url = 'tls://h:8883'\nprotocol = 'nats'",
+    ] {
+        let found = diagnostics(check(&format!("[[broker]]\nname = 'b'\n{keys}"))).to_text(false);
+        assert!(!found.contains("E044"), "{found}");
     }
 }
 
