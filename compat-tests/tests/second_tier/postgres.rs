@@ -4,3 +4,4 @@ mod failures;
 pub(crate) mod fixture;
 mod rows;
 mod setup;
+mod times;

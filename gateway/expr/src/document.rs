@@ -5,8 +5,8 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use cel::common::types::{
     CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt,
@@ -20,7 +20,9 @@ use weida_engine::message::form::to_json;
 use weida_engine::message::json::{replace_non_finite, text};
 use weida_engine::message::payload::compression;
 
+use crate::big_integer::{BigInteger, INT_LIMIT, next_large_number};
 use crate::error::{EvalProblem, shorten};
+use crate::library::widen;
 use crate::memory::{FREE_VALUES, reserve_for_payload};
 use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
 
@@ -30,6 +32,8 @@ const MAX_PARAMETERS: usize = 10_000;
 thread_local! {
     /// The size of the CBOR payload that this thread decodes.
     static CBOR_BYTES: Cell<usize> = const { Cell::new(0) };
+    /// The size of the last read from that payload.
+    static CBOR_READ_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 pub(crate) type Document = Result<Arc<dyn Val>, EvalProblem>;
@@ -107,7 +111,8 @@ pub(crate) fn json(payload: &[u8], projection: &Projection) -> Document {
     let text = text(payload).ok_or_else(|| invalid("JSON", payload, "it is not UTF-8"))?;
     let parse = |text: &str, nan| {
         let mut parser = serde_json::Deserializer::from_str(text);
-        let value = decode(&mut parser, projection, nan, text.len())?;
+        let source = Source::Json(Cell::new(text));
+        let value = decode(&mut parser, projection, nan, text.len(), source)?;
         parser.end().map(|()| value)
     };
     let value = parse(text, None).or_else(|error| {
@@ -135,7 +140,14 @@ pub(crate) fn form(encoded: &[u8], projection: &Projection) -> Document {
             "it has more than {MAX_PARAMETERS} parameters"
         )));
     }
-    decode(to_json(encoded), projection, None, encoded.len()).map_err(|reason| error(&reason))
+    let decoded = decode(
+        to_json(encoded),
+        projection,
+        None,
+        encoded.len(),
+        Source::Form,
+    );
+    decoded.map_err(|reason| error(&reason))
 }
 
 /// Decodes a CBOR payload. A tag is replaced by its content.
@@ -148,14 +160,21 @@ pub(crate) fn cbor(payload: &[u8]) -> Document {
     impl<'de> Deserialize<'de> for Whole {
         fn deserialize<D: Deserializer<'de>>(parser: D) -> Result<Self, D::Error> {
             // It cannot be given the size either.
-            decode(parser, &Projection::Whole, None, CBOR_BYTES.get()).map(Self)
+            decode(
+                parser,
+                &Projection::Whole,
+                None,
+                CBOR_BYTES.get(),
+                Source::Cbor,
+            )
+            .map(Self)
         }
     }
 
     CBOR_BYTES.set(payload.len());
-    let mut rest = payload;
+    let mut rest = CborReader(payload);
     let reason = match ciborium::from_reader::<Whole, _>(&mut rest) {
-        Ok(Whole(value)) if rest.is_empty() => return Ok(value),
+        Ok(Whole(value)) if rest.0.is_empty() => return Ok(value),
         Ok(_) => "it has more than one value".to_owned(),
         Err(Error::Io(_)) => "it ends inside a value".to_owned(),
         Err(Error::Syntax(offset)) => format!("syntax error at byte {offset}"),
@@ -163,6 +182,20 @@ pub(crate) fn cbor(payload: &[u8]) -> Document {
         Err(Error::RecursionLimitExceeded) => "it nests too deeply".to_owned(),
     };
     Err(invalid("CBOR", payload, &reason))
+}
+
+/// Records the size of each read, because `ciborium` passes on floats of all sizes as doubles.
+struct CborReader<'a>(&'a [u8]);
+
+impl io::Read for CborReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer)
+    }
+
+    fn read_exact(&mut self, buffer: &mut [u8]) -> io::Result<()> {
+        CBOR_READ_BYTES.set(buffer.len());
+        self.0.read_exact(buffer)
+    }
 }
 
 pub(crate) fn invalid(format: &'static str, payload: &[u8], reason: &str) -> EvalProblem {
@@ -179,6 +212,7 @@ fn decode<'de, D: Deserializer<'de>>(
     projection: &Projection,
     nan: Option<f64>,
     payload_bytes: usize,
+    source: Source<'_>,
 ) -> Result<Arc<dyn Val>, D::Error> {
     let decoder = Decoder {
         projection: Some(projection),
@@ -187,6 +221,7 @@ fn decode<'de, D: Deserializer<'de>>(
         progress: &Progress {
             payload_bytes,
             values: Cell::new(0),
+            source,
         },
     };
     let value = decoder.deserialize(parser)?;
@@ -195,23 +230,32 @@ fn decode<'de, D: Deserializer<'de>>(
 
 /// Decodes one value, or only validates it if `projection` is `None`.
 #[derive(Clone, Copy)]
-struct Decoder<'a> {
+struct Decoder<'a, 't> {
     projection: Option<&'a Projection>,
     depth: usize,
     /// The number that stands for NaN.
     nan: Option<f64>,
-    progress: &'a Progress,
+    progress: &'a Progress<'t>,
 }
 
 /// The size of a payload, and the number of values that were built from it.
-struct Progress {
+struct Progress<'t> {
     payload_bytes: usize,
     values: Cell<usize>,
+    source: Source<'t>,
+}
+
+/// The format of a payload, with what its parser does not tell about a number.
+enum Source<'t> {
+    /// Contains the text after the last number beyond 63 bits. The parser rounds those.
+    Json(Cell<&'t str>),
+    Cbor,
+    Form,
 }
 
 type Decoded<E> = Result<Option<Box<dyn Val>>, E>;
 
-impl<'a> Decoder<'a> {
+impl<'a> Decoder<'a, '_> {
     fn build<T: Val + 'static, E: de::Error>(self, value: impl FnOnce() -> T) -> Decoded<E> {
         if self.projection.is_none() {
             return Ok(None);
@@ -229,6 +273,19 @@ impl<'a> Decoder<'a> {
         Ok(Some(Box::new(value())))
     }
 
+    /// Builds a whole number that may not fit 64 bits. `None` stands for one beyond 128.
+    fn build_large<E: de::Error>(self, value: Option<i128>) -> Decoded<E> {
+        match value {
+            Some(value) => match (i64::try_from(value), u64::try_from(value)) {
+                (Ok(value), _) => self.build(|| CelInt::from(value)),
+                (_, Ok(value)) => self.build(|| CelUInt::from(value)),
+                (Err(_), Err(_)) => self.build(|| BigInteger(value)),
+            },
+            None if self.projection.is_none() => Ok(None),
+            None => Err(E::custom("a whole number has more than 38 digits")),
+        }
+    }
+
     fn nested<E: de::Error>(self, projection: Option<&'a Projection>) -> Result<Self, E> {
         if self.depth >= MAX_DOCUMENT_DEPTH {
             return Err(E::custom(format_args!(
@@ -243,7 +300,7 @@ impl<'a> Decoder<'a> {
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Decoder<'_> {
+impl<'de> DeserializeSeed<'de> for Decoder<'_, '_> {
     type Value = Option<Box<dyn Val>>;
 
     fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Decoded<D::Error> {
@@ -251,7 +308,7 @@ impl<'de> DeserializeSeed<'de> for Decoder<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Decoder<'_> {
+impl<'de> Visitor<'de> for Decoder<'_, '_> {
     type Value = Option<Box<dyn Val>>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -282,14 +339,30 @@ impl<'de> Visitor<'de> for Decoder<'_> {
     }
 
     fn visit_i128<E: de::Error>(self, value: i128) -> Decoded<E> {
-        self.visit_f64(value as f64)
+        self.build_large(Some(value))
     }
 
     fn visit_u128<E: de::Error>(self, value: u128) -> Decoded<E> {
-        self.visit_f64(value as f64)
+        self.build_large(value.try_into().ok())
     }
 
     fn visit_f64<E: de::Error>(self, value: f64) -> Decoded<E> {
+        match &self.progress.source {
+            Source::Json(position) if value.abs() >= INT_LIMIT => {
+                let mut rest = position.get();
+                let number = next_large_number(&mut rest);
+                position.set(rest);
+                if let Some(digits) = number.filter(|text| !text.contains(['.', 'e', 'E'])) {
+                    return self.build_large(digits.parse().ok());
+                }
+            }
+            // Encoders also use 32 bits for a double that fits them, such as some Unix times. A
+            // whole number therefore stays exact.
+            Source::Cbor if CBOR_READ_BYTES.get() == size_of::<f32>() && value.fract() != 0.0 => {
+                return self.build(|| widen(value as f32));
+            }
+            Source::Json(_) | Source::Cbor | Source::Form => {}
+        }
         let is_nan = self.nan == Some(value);
         self.build(|| CelDouble::from(if is_nan { f64::NAN } else { value }))
     }
@@ -330,9 +403,9 @@ impl<'de> Visitor<'de> for Decoder<'_> {
     }
 }
 
-struct TagContent<'a>(Decoder<'a>);
+struct TagContent<'a, 't>(Decoder<'a, 't>);
 
-impl<'de> Visitor<'de> for TagContent<'_> {
+impl<'de> Visitor<'de> for TagContent<'_, '_> {
     type Value = Option<Box<dyn Val>>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

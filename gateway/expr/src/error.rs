@@ -4,8 +4,12 @@ use std::ops::Range;
 
 use cel::ExecutionError;
 use weida_engine::{DropCause, HeadersError};
+use weida_time::FormatError;
 
-use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, MAX_PARTS, MAX_STEPS, VARIABLES};
+use crate::{
+    MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, MAX_PARTS, MAX_STEPS, VARIABLES, field_names,
+    signatures,
+};
 
 /// The error for an expression that cannot be compiled.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,6 +39,14 @@ pub enum CompileProblem {
     /// The name is not a variable.
     #[error("unknown variable `{0}`")]
     UnknownVariable(String),
+    /// The name of a field needs brackets.
+    #[error("the name `{name}` cannot follow a dot")]
+    UnquotedField {
+        /// The path before the field, such as `json`.
+        owner: String,
+        /// The field's name.
+        name: String,
+    },
     /// No function has this name and number of arguments.
     #[error("unknown function `{name}` with {arguments} argument(s)")]
     UnknownFunction {
@@ -56,8 +68,8 @@ pub enum CompileProblem {
     #[error("invalid regular expression: {0}")]
     Pattern(String),
     /// The format of a time is invalid.
-    #[error("invalid time format")]
-    TimeFormat,
+    #[error("invalid time format: {0}")]
+    TimeFormat(#[from] FormatError),
     /// The sender of a message could choose an argument that multiplies a function's cost.
     #[error("its cost is unbounded: this argument of `{0}` is not a string literal")]
     VariableArgument(String),
@@ -78,11 +90,33 @@ impl CompileProblem {
                     VARIABLES.join("`, `")
                 );
             }
+            Self::UnquotedField { owner, name } => {
+                let mut help = format!(
+                    "write `{owner}[{name:?}]`, or `{owner}[?{name:?}].hasValue()` to test for it"
+                );
+                if name.contains('-') {
+                    help += "; to subtract, put spaces around `-`";
+                }
+                return help;
+            }
+            Self::UnknownFunction { name, .. } => {
+                let list = "the page \"Filter and reshape messages\" lists the functions";
+                let similar = signatures::similar(name);
+                if !similar.is_empty() {
+                    return format!(
+                        "did you mean `{}`? Otherwise, {list}",
+                        similar.join("` or `")
+                    );
+                }
+                list
+            }
+            Self::Syntax(message) if message.contains("has()") => {
+                "write `has(json.temp)`, or `json[?\"switch:0\"].hasValue()` for a name in brackets"
+            }
             Self::Syntax(_) | Self::ParserFailed => {
                 "expressions are written in CEL, as in `json.temp > 30 && json.unit == \"C\"`"
             }
             Self::TooLong | Self::TooDeep | Self::TooExpensive => "simplify the expression",
-            Self::UnknownFunction { .. } => "the page \"Expression reference\" lists the functions",
             Self::HiddenVariable(_) => "rename the loop variable",
             Self::PayloadIsBytes => "write `string(payload)`",
             Self::AlwaysFails(reason) if reason.contains("` failed: ") => "correct the argument",
@@ -91,7 +125,9 @@ impl CompileProblem {
                  `timestamp()`"
             }
             Self::Pattern(_) => "use a raw string for backslashes, as in r\"^\\d+$\"",
-            Self::TimeFormat => "use the placeholders of `strftime`, as in \"%d.%m.%Y %H:%M:%S\"",
+            Self::TimeFormat(_) => {
+                "use the placeholders of `strftime`, as in \"%d.%m.%Y %H:%M:%S\""
+            }
             Self::VariableArgument(_) => "write the argument as text in quotes",
         };
         help.to_owned()
@@ -100,7 +136,7 @@ impl CompileProblem {
 
 /// The error for a message on which an expression fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{} `{expression}` in `{key}`: {problem}", Self::PREFIX)]
+#[error("{} `{expression}` in `{key}`: {problem}{}", Self::PREFIX, self.hint())]
 pub struct EvalError {
     /// The route key that holds the expression, such as `when`.
     pub key: String,
@@ -113,6 +149,16 @@ pub struct EvalError {
 impl EvalError {
     /// The start of the error's text. Stored dead letters are recognized by it.
     pub const PREFIX: &str = "cannot evaluate";
+
+    /// Returns advice on a field that is missing because CEL has cut its name at a hyphen.
+    fn hint(&self) -> String {
+        if let EvalProblem::MissingField(field) = &self.problem
+            && let Some(name) = field_names::with_hyphen(&self.expression, field)
+        {
+            return format!("; if `{name}` is one name, write it as `[{name:?}]`");
+        }
+        String::new()
+    }
 
     /// Returns the cause under which the message is counted.
     #[must_use]
@@ -203,14 +249,6 @@ impl From<ExecutionError> for EvalProblem {
             E::FunctionError { function, .. } if function == "duration" => {
                 "`duration` failed: expected up to 10,000 years in the units h, m, s, ms, us and \
                  ns, such as \"1h30m\", or \"120h\" for 5 days"
-                    .to_owned()
-            }
-            // The parser of RFC 3339 only says what is wrong with its "input".
-            E::FunctionError { function, message }
-                if function == "timestamp" && message.contains("input") =>
-            {
-                "`timestamp` failed: the text is not RFC 3339; for a time without an offset, add \
-                 its zone, as in `timestamp(text, \"Europe/Berlin\")`"
                     .to_owned()
             }
             E::FunctionError { function, message } => {

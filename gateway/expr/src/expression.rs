@@ -11,9 +11,10 @@ use crate::document::Projection;
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{ENV, Pattern};
 use crate::optimize::{index_fields, join_loops, replace_orderings, waive_charges};
+use crate::presence::guard_selections;
 use crate::rewrite::{Rewriter, children};
 use crate::types::{self, Types};
-use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH};
+use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, field_names};
 
 /// The stack size of the parser's thread. The parser recurses once per operator of a chain.
 const PARSER_STACK_BYTES: usize = 64 << 20;
@@ -37,6 +38,8 @@ pub(crate) struct Compiled {
     pub(crate) optimized: IdedExpr,
     /// Whether `optimized` reads fields in another order than `tree`.
     pub(crate) is_reordered: bool,
+    /// Whether the expression reads a time in a zone, which may depend on `received_at`.
+    pub(crate) reads_local_time: bool,
     /// The patterns of `matches`, which the tree refers to as `@0`, `@1` and so on.
     pub(crate) patterns: Vec<Pattern>,
     /// The variables that the expression reads, and their fields.
@@ -89,7 +92,8 @@ impl Expression {
                 .join()
                 .ok()
         });
-        let compiled = compiled.ok_or_else(|| error(CompileProblem::ParserFailed))??;
+        let compiled = compiled.ok_or_else(|| error(CompileProblem::ParserFailed))?;
+        let compiled = compiled.map_err(|error| blame_field_name(text, error))?;
         Ok(Self(Arc::new(compiled)))
     }
 
@@ -175,10 +179,15 @@ fn compile(text: &str, variables: &[&str]) -> Result<Compiled, CompileError> {
     let (mut tree, source) = parsed.map_err(|found| syntax_error(text, found.errors.first()))?;
     let mut reads = Projection::default();
     collect_reads(&mut tree, &mut reads);
+    let reads_local_time = reads_local_time(&mut tree);
+    if reads_local_time {
+        reads.insert(&["received_at"]);
+    }
     join_request_variables(&mut tree, variables);
     let patterns = Rewriter::run(&mut tree, &source, variables)?;
     let types = types::check(&tree);
     let types = types.map_err(|(id, problem)| Rewriter::error_in(&source, id, problem))?;
+    guard_selections(&mut tree);
     let mut optimized = tree.clone();
     let is_reordered = join_loops(&mut optimized);
     waive_charges(&mut optimized, None);
@@ -190,9 +199,25 @@ fn compile(text: &str, variables: &[&str]) -> Result<Compiled, CompileError> {
         tree,
         optimized,
         is_reordered,
+        reads_local_time,
         patterns,
         reads,
     })
+}
+
+/// Replaces the error that CEL gives for a name such as `json.switch:0`, which hides its cause.
+fn blame_field_name(text: &str, mut error: CompileError) -> CompileError {
+    if let CompileProblem::Syntax(_)
+    | CompileProblem::UnknownVariable(_)
+    | CompileProblem::AlwaysFails(_) = error.problem
+        && let Some(field) = field_names::unquoted_at(text, error.span.start)
+    {
+        error.problem = CompileProblem::UnquotedField {
+            owner: field.owner.to_owned(),
+            name: field.name.to_owned(),
+        };
+    }
+    error
 }
 
 fn syntax_error(text: &str, error: Option<&ParseError>) -> CompileError {
@@ -241,6 +266,11 @@ fn collect_reads(tree: &mut IdedExpr, reads: &mut Projection) {
             }
         }
     }
+}
+
+fn reads_local_time(tree: &mut IdedExpr) -> bool {
+    matches!(&tree.expr, Expr::Call(call) if call.func_name == "timestamp" && call.args.len() > 1)
+        || children(&mut tree.expr).into_iter().any(reads_local_time)
 }
 
 /// Replaces each selection such as `request.json` with the variable of that name, if there is one.

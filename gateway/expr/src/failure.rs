@@ -9,6 +9,7 @@ use cel::common::value::Val;
 use cel::{Context, ExecutionError, IdedExpr};
 
 use crate::error::{EvalProblem, shorten};
+use crate::field_names::is_identifier;
 use crate::functions::with_step_limit;
 use crate::interpreter::interpret;
 use crate::rewrite::{operands, selected_from, without_charges};
@@ -157,14 +158,8 @@ impl<'a> Search<'a> {
 
 /// Returns `.name` for a key that is a word, and otherwise `[key]`.
 fn selector(key: &dyn Val) -> String {
-    let is_word = |text: &str| {
-        !text.starts_with(|char: char| char.is_ascii_digit())
-            && text
-                .chars()
-                .all(|char| char.is_ascii_alphanumeric() || char == '_')
-    };
     match key.downcast_ref::<CelString<'_>>().map(|text| text.inner()) {
-        Some(name) if is_word(name) && !name.is_empty() => format!(".{name}"),
+        Some(name) if is_identifier(name) => format!(".{name}"),
         Some(text) => format!("[{text:?}]"),
         None => format!("[{}]", output::text(key).unwrap_or_default()),
     }

@@ -9,16 +9,18 @@ use cel::common::ast::operators;
 use cel::common::functions::Function;
 use cel::common::types::{
     CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelOptional, CelString, CelUInt,
-    DYN_TYPE, INT_TYPE, Kind, Type, UNKNOWN_TYPE,
+    DYN_TYPE, INT_TYPE, Kind, STRING_TYPE, Type, UNKNOWN_TYPE,
 };
 use cel::common::value::{CowVal, StaticVal, Val};
 use cel::{DeclarationError, Env, ExecutionError, Value, extensions};
 use regex::{Regex, RegexBuilder};
 use weida_engine::message::json;
 
+use crate::big_integer::{self, BigInteger};
 use crate::error::{CompileProblem, shorten};
 use crate::library::{double, integer};
 use crate::memory::{FREE_STEPS, reserve_for_steps};
+use crate::output::unwrap_optional;
 use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, library, order, time};
 
 /// `@charge(value, factor)` spends `factor` steps per part of `value`, and returns `value`.
@@ -30,9 +32,13 @@ pub(crate) const SEARCH: &str = "@search";
 pub(crate) const REPEAT: &str = "@repeat";
 /// `@spend(value, steps)` spends `steps`, and returns `value`.
 pub(crate) const SPEND: &str = "@spend";
-/// `@numeral(value, 0)` prepares a conversion to a number. It returns text without what
-/// [`json::text`] ignores, and any other value as it is.
+/// `@numeral(value, 0)` prepares a conversion to a number. It returns the [`trim_numeral`] of text,
+/// and any other value as it is.
 pub(crate) const NUMERAL: &str = "@numeral";
+/// `@ifMap(value, 0)` returns a map or an optional map as it is, and otherwise an empty optional.
+pub(crate) const IF_MAP: &str = "@ifMap";
+/// `@ifCollection(value, 0)` is like [`IF_MAP`], but also returns a list.
+pub(crate) const IF_COLLECTION: &str = "@ifCollection";
 /// `@matches(text, pattern)` is `matches` with a compiled [`Pattern`].
 pub(crate) const MATCHES: &str = "@matches";
 
@@ -85,12 +91,16 @@ fn environment() -> Result<Env, DeclarationError> {
     env.add_extension(library::extension)?;
     env.add_extension(order::extension)?;
     env.add_extension(time::extension)?;
-    let inserted: [(&str, Function); 6] = [
+    env.add_extension(big_integer::extension)?;
+    env.add_overload(time::DURATION, "text", vec![STRING_TYPE], duration)?;
+    let inserted: [(&str, Function); 8] = [
         (CHARGE, charge),
         (SEARCH, search),
         (REPEAT, repeat),
         (SPEND, spend_steps),
         (NUMERAL, numeral),
+        (IF_MAP, if_container::<false>),
+        (IF_COLLECTION, if_container::<true>),
         (MATCHES, matches),
     ];
     let replacements = ARITHMETIC.into_iter().chain(ORDERINGS);
@@ -105,49 +115,6 @@ fn environment() -> Result<Env, DeclarationError> {
         })?;
     }
     Ok(env)
-}
-
-/// Returns whether expressions may call this function or method with that many arguments.
-pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
-    matches!(
-        (is_method, name, arguments),
-        (
-            false,
-            "size" | "type" | "dyn" | "bool" | "bytes" | "double" | "int" | "string" | "uint",
-            1
-        ) | (
-            false,
-            "math.abs" | "math.ceil" | "math.floor" | "math.round" | "math.trunc",
-            1
-        ) | (false, "math.sign" | "math.sqrt" | "math.bitNot", 1)
-            | (false, "math.bitAnd" | "math.bitOr" | "math.bitXor", 2)
-            | (
-                false,
-                "math.bitShiftLeft" | "math.bitShiftRight" | "matches",
-                2
-            )
-            | (false, "optional.of" | "optional.ofNonZeroValue", 1)
-            | (false, "optional.none", 0)
-            | (
-                true,
-                "size" | "lowerAscii" | "upperAscii" | "trim" | "hasValue" | "value",
-                0
-            )
-            | (
-                true,
-                "contains" | "startsWith" | "endsWith" | "matches" | "charAt" | "format",
-                1
-            )
-            | (true, "or" | "orValue", 1)
-            | (true, "join", 0..=1)
-            | (
-                true,
-                "indexOf" | "lastIndexOf" | "split" | "substring",
-                1..=2
-            )
-            | (true, "replace", 2..=3)
-    ) || time::exists(name, is_method, arguments)
-        || library::exists(name, is_method, arguments)
 }
 
 /// Returns the function that replaces an arithmetic operator.
@@ -191,6 +158,10 @@ fn arithmetic<'b, 'v, const OPERATOR: char>(args: Vec<CowVal<'b, 'v>>) -> CallRe
             )),
         };
     }
+    // The remainder depends on the digits that a double lacks.
+    if OPERATOR == '%' && left.downcast_ref::<BigInteger>().is_some() {
+        return Err(wrong_types("%", &args));
+    }
     if let (Some(left), Some(right)) = (double(left), double(right)) {
         return Ok(CowVal::owned(CelDouble::from(match OPERATOR {
             '+' => left + right,
@@ -220,8 +191,10 @@ fn compare<'b, 'v>(args: &[CowVal<'b, 'v>], holds: fn(Ordering) -> bool) -> Call
     let right = args[1].as_ref();
     let is_true = match left.as_comparer().map(|left| left.compare(right)) {
         Some(Ok(order)) => holds(order),
-        _ if double(left).is_some() && double(right).is_some() => false,
-        _ => return Err(wrong_types("a comparison", args)),
+        Some(Err(_)) | None => match double(left).zip(double(right)) {
+            Some((left, right)) => left.partial_cmp(&right).is_some_and(holds),
+            None => return Err(wrong_types("a comparison", args)),
+        },
     };
     let result = if is_true {
         &CelBool::TRUE
@@ -285,14 +258,44 @@ fn matches<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     }
 }
 
+/// Returns `text` without surrounding white space, and without what [`json::text`] ignores.
+pub(crate) fn trim_numeral(text: &str) -> &str {
+    json::text(text.as_bytes()).unwrap_or(text).trim()
+}
+
 fn numeral<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
     if let Some(text) = args[0].downcast_ref::<CelString<'_>>()
-        && let Some(trimmed) = json::text(text.as_bytes())
+        && let trimmed = trim_numeral(text)
         && trimmed.len() < text.len()
     {
         return Ok(CowVal::owned(CelString::from(trimmed.to_owned())));
     }
     Ok(args.swap_remove(0))
+}
+
+fn if_container<'b, 'v, const TAKES_LIST: bool>(
+    mut args: Vec<CowVal<'b, 'v>>,
+) -> CallResult<'b, 'v> {
+    let value = unwrap_optional(args[0].as_ref());
+    let is_list = TAKES_LIST && value.downcast_ref::<CelList<'_>>().is_some();
+    if is_list || value.downcast_ref::<CelMap<'_>>().is_some() {
+        Ok(args.swap_remove(0))
+    } else {
+        Ok(CowVal::owned(CelOptional::none()))
+    }
+}
+
+/// Calls the `duration` of CEL, which would stop at the first space or unknown unit.
+fn duration<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let text = time::string(&args, 0).unwrap_or_default();
+    let is_valid = time::is_duration(text);
+    if text.contains(char::is_whitespace) {
+        args[0] = CowVal::owned(CelString::from(text.replace(char::is_whitespace, "")));
+    }
+    match ENV.find_overload("duration", &args) {
+        Some(parse) if is_valid => parse(args),
+        Some(_) | None => Err(ExecutionError::function_error("duration", "invalid text")),
+    }
 }
 
 /// Runs `evaluate` with a new step limit. Returns `None` if it exceeded the limit.

@@ -8,15 +8,19 @@
 //! | Module | Job |
 //! | --- | --- |
 //! | `expression` | parses an expression, and finds the parts of the payload that it reads |
+//! | `field_names` | recognizes the names of fields that need brackets |
+//! | `signatures` | lists the functions that an expression may call |
 //! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
 //! | `types` | rejects operations that fail for every message |
+//! | `presence` | lets `has()` and `.?` find nothing in a value without fields |
 //! | `optimize` | rewrites an expression so that it is evaluated faster |
 //! | `functions` | arithmetic of mixed numbers, compiled patterns and the step limit |
 //! | `interpreter` | calls the interpreter, and states the stack that it needs |
 //! | `library` | functions for binary data, maps and hashes |
-//! | `time` | conversions of timestamps that CEL lacks |
+//! | `time` | reads and writes times, with the zones of `weida_time` |
+//! | `big_integer` | keeps the digits of whole numbers beyond 64 bits |
 //! | `document` | decodes JSON and CBOR payloads |
-//! | `protobuf` | decodes and encodes Protocol Buffers |
+//! | `protobuf` | decodes and encodes Protocol Buffers, and checks paths against their schema |
 //! | `sharing` | lets the routes of one source decode a payload once |
 //! | `scope` | provides the variables of one message |
 //! | `memory` | bounds the memory for the values of all threads |
@@ -27,10 +31,12 @@
 //! | `reply` | computes a payload from a reply and its request |
 //! | `response` | reads the outcomes of messages from an HTTP response |
 
+mod big_integer;
 mod document;
 mod error;
 mod expression;
 mod failure;
+mod field_names;
 mod functions;
 #[doc(hidden)]
 pub mod fuzzing;
@@ -42,12 +48,14 @@ mod optimize;
 mod order;
 mod output;
 mod pipeline;
+mod presence;
 mod protobuf;
 mod reply;
 mod response;
 mod rewrite;
 mod scope;
 mod sharing;
+mod signatures;
 mod split;
 #[cfg(test)]
 mod tests;
@@ -61,7 +69,7 @@ pub use interpreter::THREAD_STACK_BYTES;
 pub use lookup::Lookup;
 pub use memory::set_memory_limit;
 pub use pipeline::{ArrivalStamps, Changes, Expressions, Pipeline, Step, Verdict};
-pub use protobuf::{DescriptorError, MessageType};
+pub use protobuf::{DescriptorError, MessageType, SchemaError};
 pub use reply::ReplyTransform;
 pub use response::OutcomeExpression;
 pub use sharing::release_document;

@@ -14,6 +14,7 @@ use cel::{DeclarationError, Env, ExecutionError};
 use data_encoding::HEXLOWER_PERMISSIVE as HEX;
 use sha2::{Digest as _, Sha256};
 
+use crate::big_integer::BigInteger;
 use crate::output;
 
 type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
@@ -45,17 +46,6 @@ pub(crate) fn extension(env: &mut Env) -> Result<(), DeclarationError> {
     env.add_member_overload("without", "name", MAP_TYPE, vec![STRING_TYPE], without)?;
     env.add_member_overload("without", "names", MAP_TYPE, vec![LIST_TYPE], without)?;
     env.add_member_overload("merge", "map", MAP_TYPE, vec![MAP_TYPE], merge)
-}
-
-/// Returns whether this is a function of this module, or an allowed one of CEL's extensions for
-/// lists and encoders. `distinct` and `lists.range` have no linear cost.
-pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
-    match (is_method, name, arguments) {
-        (false, "base64.encode" | "base64.decode" | "hex.encode" | "hex.decode" | "hash", 1)
-        | (true, "flatten" | "reverse" | "sort", 0)
-        | (true, "merge" | "without", 1) => true,
-        _ => is_method && is_bytes_method(name, arguments),
-    }
 }
 
 pub(crate) fn is_bytes_method(name: &str, arguments: usize) -> bool {
@@ -91,7 +81,9 @@ pub(crate) fn integer(value: &dyn Val) -> Option<i128> {
 
 pub(crate) fn double(value: &dyn Val) -> Option<f64> {
     let double = value.downcast_ref::<CelDouble>().map(|n| *n.inner());
-    double.or_else(|| integer(value).map(|n| n as f64))
+    double
+        .or_else(|| integer(value).map(|n| n as f64))
+        .or_else(|| value.downcast_ref::<BigInteger>().map(|n| n.0 as f64))
 }
 
 fn bytes<'a>(args: &'a [CowVal<'_, '_>]) -> &'a [u8] {

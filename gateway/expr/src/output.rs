@@ -9,6 +9,7 @@ use cel::common::value::Val;
 use serde::ser::{Error as _, Serialize, Serializer};
 use weida_engine::ColumnValue;
 
+use crate::big_integer::BigInteger;
 use crate::error::EvalProblem;
 use crate::{MAX_VALUE_DEPTH, time};
 
@@ -73,6 +74,7 @@ pub(crate) fn text(value: &dyn Val) -> Result<String, EvalProblem> {
             .downcast_ref::<CelBool>()
             .map(|flag| flag.inner().to_string())
     })
+    .or_else(|| value.downcast_ref::<BigInteger>().map(|n| n.0.to_string()))
     .or_else(|| time::text(value))
     .ok_or_else(|| wrong_type(value, "text, a number or a boolean"))
 }
@@ -151,7 +153,7 @@ pub(crate) fn display(value: &dyn Val) -> String {
 }
 
 /// 2^53, up to which a double holds every integer.
-const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
+pub(crate) const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
 struct Encoder<'a, 'v> {
     value: &'a (dyn Val + 'v),
@@ -229,6 +231,8 @@ impl Serialize for Encoder<'_, '_> {
             }))
         } else if value.downcast_ref::<CelNull>().is_some() {
             out.serialize_unit()
+        } else if let Some(number) = value.downcast_ref::<BigInteger>() {
+            out.serialize_i128(number.0)
         } else if let Some(text) = time::text(value) {
             out.serialize_str(&text)
         } else {

@@ -1,9 +1,11 @@
 //! Converts between Protocol Buffers and CEL values, by the descriptor of a message type.
 
+mod schema;
+mod well_known;
+mod write;
+
 use std::collections::HashMap;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use cel::common::types::{
     CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString,
     CelTimestamp,
@@ -13,19 +15,22 @@ use chrono::DateTime;
 use prost_reflect::prost::Message as _;
 use prost_reflect::prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{
-    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor,
-    ReflectMessage as _, Value,
+    DescriptorPool, DynamicMessage, Kind, MapKey, MessageDescriptor, ReflectMessage as _, Value,
 };
 use sha2::{Digest as _, Sha256};
 
+pub use self::schema::SchemaError;
+use self::well_known::{CONTENT, WellKnown};
+use self::write::write_message;
 use crate::document::{Document, invalid};
 use crate::error::{EvalProblem, shorten};
-use crate::library::{double, integer, unsigned, widen};
+use crate::library::{unsigned, widen};
 use crate::memory::{FREE_VALUES, reserve_for_payload};
-use crate::output::unwrap_optional;
-use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
+use crate::{Expression, MAX_DOCUMENT_DEPTH, MAX_VALUES};
 
-const TIMESTAMP: &str = "google.protobuf.Timestamp";
+/// The size of the prefix of Confluent's serializers for the first type of a schema: a zero byte,
+/// the schema's ID, and the type's index.
+const REGISTRY_PREFIX_BYTES: usize = 6;
 
 /// A message type of Protocol Buffers. Cloning is cheap.
 #[derive(Debug, Clone)]
@@ -58,10 +63,12 @@ impl MessageType {
         })
     }
 
-    /// Returns whether the type has a field with this name.
-    #[must_use]
-    pub fn has_field(&self, name: &str) -> bool {
-        self.0.get_field_by_name(name).is_some()
+    /// Validates the fields that `expression` reads, if `protobuf` has this type.
+    ///
+    /// # Errors
+    /// Fails if a path does not exist in the schema, or an enum is compared with text.
+    pub fn check(&self, expression: &Expression) -> Result<(), SchemaError> {
+        schema::check(&expression.0.tree, &self.0)
     }
 
     /// Returns a value that is the same for equal types.
@@ -73,6 +80,14 @@ impl MessageType {
 
     pub(crate) fn decode(&self, payload: &[u8]) -> Document {
         let decode = || {
+            // No field has the number 0.
+            if payload.len() >= REGISTRY_PREFIX_BYTES && payload[0] == 0 {
+                return Err(format!(
+                    "it starts with a zero byte, as the prefix of a schema registry does; remove \
+                     that in an earlier route, with `payload.slice({REGISTRY_PREFIX_BYTES}, \
+                     size(payload))` for the schema's first type"
+                ));
+            }
             // The library's memory is not limited, and two bytes can make a message.
             let mut values = 0;
             count_values(&self.0, payload, 0, &mut values)?;
@@ -158,14 +173,8 @@ fn count_values(
 /// Converts a message. A field that is not set is absent, unless it cannot be told from its default.
 fn read_message(message: &DynamicMessage) -> Box<dyn Val> {
     let descriptor = message.descriptor();
-    let time = || {
-        let seconds = message.get_field_by_number(1)?.as_i64()?;
-        let nanos = message.get_field_by_number(2)?.as_i32()?.try_into().ok()?;
-        let time = DateTime::from_timestamp(seconds, nanos)?;
-        crate::time::is_in_range(&time).then(|| time.fixed_offset())
-    };
-    if let Some(time) = (descriptor.full_name() == TIMESTAMP).then(time).flatten() {
-        return Box::new(CelTimestamp::from(time));
+    if let Some(value) = WellKnown::of(&descriptor).and_then(|kind| read_plain(message, kind)) {
+        return value;
     }
     let fields = descriptor.fields();
     let fields = fields.filter(|field| !field.supports_presence() || message.has_field(field));
@@ -178,6 +187,24 @@ fn read_message(message: &DynamicMessage) -> Box<dyn Val> {
     Box::new(CelMap::from(
         fields.collect::<HashMap<CelMapKey<'static>, _>>(),
     ))
+}
+
+/// Converts a message that stands for a plain value.
+fn read_plain(message: &DynamicMessage, kind: WellKnown) -> Option<Box<dyn Val>> {
+    Some(match kind {
+        WellKnown::Timestamp => {
+            let seconds = message.get_field_by_number(1)?.as_i64()?;
+            let nanos = message.get_field_by_number(2)?.as_i32()?.try_into().ok()?;
+            let time = DateTime::from_timestamp(seconds, nanos);
+            let time = time.filter(|time| weida_time::is_in_range(*time))?;
+            Box::new(CelTimestamp::from(time.fixed_offset()))
+        }
+        WellKnown::Wrapper => read(&*message.get_field_by_number(CONTENT)?),
+        WellKnown::Value => match message.fields().next() {
+            Some((field, value)) if field.number() != well_known::NULL => read(value),
+            Some(_) | None => Box::new(CelNull),
+        },
+    })
 }
 
 fn read(value: &Value) -> Box<dyn Val> {
@@ -211,132 +238,4 @@ fn read_key(key: &MapKey) -> CelMapKey<'static> {
         MapKey::U64(number) => i64::try_from(*number).map_or_else(|_| (*number).into(), Into::into),
         MapKey::String(text) => text.clone().into(),
     }
-}
-
-fn write_message(
-    descriptor: &MessageDescriptor,
-    value: &dyn Val,
-    depth: usize,
-) -> Result<DynamicMessage, String> {
-    let mut message = DynamicMessage::new(descriptor.clone());
-    let name = descriptor.full_name();
-    let text = value.downcast_ref::<CelString<'_>>();
-    let time = value
-        .downcast_ref::<CelTimestamp>()
-        .map(|time| *time.inner());
-    let time = time.or_else(|| DateTime::parse_from_rfc3339(text?.inner()).ok());
-    if let Some(time) = time
-        && name == TIMESTAMP
-    {
-        let nanos = time.timestamp_subsec_nanos().cast_signed();
-        for (number, value) in [(1, Value::I64(time.timestamp())), (2, Value::I32(nanos))] {
-            let set = message.try_set_field_by_number(number, value);
-            set.map_err(|error| error.to_string())?;
-        }
-        return Ok(message);
-    }
-    if depth > MAX_DOCUMENT_DEPTH {
-        return Err("it nests too deeply".to_owned());
-    }
-    let map = value.downcast_ref::<CelMap<'_>>();
-    let map =
-        map.ok_or_else(|| format!("`{name}` needs a map, not {}", value.get_type().name()))?;
-    for (key, value) in map.inner() {
-        let key = key
-            .inner()
-            .downcast_ref::<CelString<'_>>()
-            .map_or("", |key| key.inner());
-        let field = descriptor.get_field_by_name(key);
-        let field = field.or_else(|| descriptor.get_field_by_json_name(key));
-        let field = field.ok_or_else(|| format!("`{name}` has no field {key:?}"))?;
-        let value = unwrap_optional(value.as_ref());
-        if value.downcast_ref::<CelNull>().is_some() {
-            continue;
-        }
-        if let Some(oneof) = field.containing_oneof()
-            && oneof.fields().any(|other| message.has_field(&other))
-        {
-            return Err(format!(
-                "`{}` takes only one of its fields",
-                oneof.full_name()
-            ));
-        }
-        let set = message.try_set_field(&field, write_field(&field, value, depth + 1)?);
-        set.map_err(|_| mismatch(&field, value))?;
-    }
-    Ok(message)
-}
-
-fn mismatch(field: &FieldDescriptor, value: &dyn Val) -> String {
-    format!(
-        "`{}` cannot hold this {}",
-        field.full_name(),
-        value.get_type().name()
-    )
-}
-
-fn write_field(field: &FieldDescriptor, value: &dyn Val, depth: usize) -> Result<Value, String> {
-    let list = value.downcast_ref::<CelList<'_>>();
-    let map = value.downcast_ref::<CelMap<'_>>();
-    match (field.kind(), list, map) {
-        (Kind::Message(entry), _, Some(map)) if field.is_map() => {
-            let keys = entry.map_entry_key_field();
-            let values = entry.map_entry_value_field();
-            let entries = map.inner().iter().map(|(key, element)| {
-                let key = write(&keys, key.inner(), depth)?.into_map_key();
-                let key = key.ok_or_else(|| mismatch(field, value))?;
-                Ok((key, write(&values, element.as_ref(), depth)?))
-            });
-            entries.collect::<Result<_, _>>().map(Value::Map)
-        }
-        (_, Some(list), _) if field.is_list() => {
-            let elements = list.inner().iter();
-            let elements = elements.map(|element| write(field, element.as_ref(), depth));
-            elements.collect::<Result<_, _>>().map(Value::List)
-        }
-        _ => write(field, value, depth),
-    }
-}
-
-/// Converts one value. Text stands for an integer, bytes or an enum as in Protobuf's JSON mapping.
-fn write(field: &FieldDescriptor, value: &dyn Val, depth: usize) -> Result<Value, String> {
-    fn whole<T: TryFrom<i128>>(value: &dyn Val, text: Option<&str>) -> Option<T> {
-        let exact = || {
-            double(value)
-                .filter(|n| n.fract() == 0.0)
-                .map(|n| n as i128)
-        };
-        let number = integer(value).or_else(exact).or_else(|| text?.parse().ok());
-        number?.try_into().ok()
-    }
-    let text = value
-        .downcast_ref::<CelString<'_>>()
-        .map(|text| text.inner());
-    let converted = match field.kind() {
-        Kind::Message(inner) => Some(Value::Message(write_message(&inner, value, depth)?)),
-        Kind::Double => double(value).map(Value::F64),
-        Kind::Float => double(value)
-            .filter(|n| (*n as f32).is_finite() || !n.is_finite())
-            .map(|n| Value::F32(n as f32)),
-        Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => whole(value, text).map(Value::I32),
-        Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => whole(value, text).map(Value::I64),
-        Kind::Uint32 | Kind::Fixed32 => whole(value, text).map(Value::U32),
-        Kind::Uint64 | Kind::Fixed64 => whole(value, text).map(Value::U64),
-        Kind::Bool => value
-            .downcast_ref::<CelBool>()
-            .map(|flag| Value::Bool(*flag.inner())),
-        Kind::String => text.map(|text| Value::String(text.to_owned())),
-        Kind::Bytes => {
-            let bytes = value
-                .downcast_ref::<CelBytes<'_>>()
-                .map(|bytes| bytes.inner().to_vec());
-            let bytes = bytes.or_else(|| STANDARD.decode(text?).ok());
-            bytes.map(|bytes| Value::Bytes(bytes.into()))
-        }
-        Kind::Enum(names) => {
-            let named = || Some(names.get_value_by_name(text?)?.number());
-            whole(value, None).or_else(named).map(Value::EnumNumber)
-        }
-    };
-    converted.ok_or_else(|| mismatch(field, value))
 }

@@ -9,13 +9,14 @@ use cel::IdedExpr;
 use cel::common::ast::{
     CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue, SourceInfo, operators,
 };
+use weida_time::FormatError;
 
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{self, Pattern};
-use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, library, order, time};
+use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, library, order, signatures, time};
 
 /// The variable in which the macros of CEL collect their result.
-const ACCUMULATOR: &str = "@result";
+pub(crate) const ACCUMULATOR: &str = "@result";
 const TYPES: [&str; 10] = [
     "bool",
     "bytes",
@@ -161,8 +162,8 @@ impl<'a> Rewriter<'a> {
             if let Some(factor) = metered {
                 wrap(child, functions::CHARGE, factor);
             }
-            if reads_number && !matches!(child.expr, Expr::Literal(_)) {
-                wrap(child, functions::NUMERAL, 0);
+            if reads_number {
+                prepare_numeral(child);
             }
         }
         Ok(summary)
@@ -225,14 +226,16 @@ impl<'a> Rewriter<'a> {
         }
         let name = call.func_name.clone();
         let is_operator = name.contains('@') || OPERATORS.contains(&name.as_str());
-        if !is_operator && !functions::exists(&name, call.target.is_some(), call.args.len()) {
+        if !is_operator && !signatures::exists(&name, call.target.is_some(), call.args.len()) {
             let arguments = call.args.len();
             return Err(self.error(id, CompileProblem::UnknownFunction { name, arguments }));
         }
         if let Some(payload) = payload_used_as_text(call) {
             return Err(self.error(payload, CompileProblem::PayloadIsBytes));
         }
-        if let Some(replacement) = order::replacement(&name) {
+        let replacement =
+            order::replacement(&name).or_else(|| time::replacement(&name, call.args.len()));
+        if let Some(replacement) = replacement {
             call.func_name = replacement.to_owned();
         }
         let literal = |argument: &IdedExpr| match &argument.expr {
@@ -245,10 +248,12 @@ impl<'a> Rewriter<'a> {
                 return Ok(Some(literal(argument)?.len().max(1) as u64));
             }
             ("format" | "base64.encode" | "hex.encode" | "hash", _) => return Ok(Some(2)),
-            ("formatTime", [format, ..]) | ("timestamp", [_, format, _])
-                if !time::is_format(&literal(format)?) =>
-            {
-                return Err(self.error(format.id, CompileProblem::TimeFormat));
+            ("formatTime", [format, ..]) if !time::is_format(&literal(format)?) => {
+                return Err(self.error(format.id, FormatError::Placeholder.into()));
+            }
+            ("timestamp", [_, format, _]) => {
+                let checked = weida_time::check_format(&literal(format)?);
+                checked.map_err(|error| self.error(format.id, error.into()))?;
             }
             // Every byte can become a value.
             ("split", _) => return Ok(Some(BYTES_PER_STEP as u64)),
@@ -380,11 +385,12 @@ pub(crate) fn borrowed_variable(mut tree: &IdedExpr) -> Option<&str> {
     }
 }
 
-/// Returns the subtree that calls of the step limit's functions wrap.
+/// Returns the subtree that the charges of the step limit and the guards of selections wrap.
 pub(crate) fn without_charges(mut tree: &IdedExpr) -> &IdedExpr {
+    use functions::{CHARGE, IF_COLLECTION, IF_MAP, REPEAT, SEARCH};
+
     while let Expr::Call(call) = &tree.expr
-        && [functions::CHARGE, functions::SEARCH, functions::REPEAT]
-            .contains(&call.func_name.as_str())
+        && [CHARGE, SEARCH, REPEAT, IF_MAP, IF_COLLECTION].contains(&call.func_name.as_str())
     {
         tree = &call.args[0];
     }
@@ -406,6 +412,17 @@ pub(crate) fn wrap(tree: &mut IdedExpr, function: &str, factor: u64) {
         target: None,
         args: vec![operand, factor],
     });
+}
+
+/// Trims the operand of a conversion to a number. A literal stays one, so that it is validated.
+fn prepare_numeral(operand: &mut IdedExpr) {
+    match &mut operand.expr {
+        Expr::Literal(LiteralValue::String(text)) => {
+            *text = functions::trim_numeral(text.inner()).to_owned().into();
+        }
+        Expr::Literal(_) => {}
+        _ => wrap(operand, functions::NUMERAL, 0),
+    }
 }
 
 fn is_variable(tree: &IdedExpr, variable: &str) -> bool {

@@ -85,6 +85,18 @@ impl<'a> Scope<'a> {
         expression: &Expression,
         convert: impl FnOnce(&dyn Val) -> Result<T, EvalProblem>,
     ) -> Result<T, EvalProblem> {
+        if expression.0.reads_local_time {
+            time::with_arrival(self.arrival_nanos(), || self.run(expression, convert))
+        } else {
+            self.run(expression, convert)
+        }
+    }
+
+    fn run<T>(
+        &self,
+        expression: &Expression,
+        convert: impl FnOnce(&dyn Val) -> Result<T, EvalProblem>,
+    ) -> Result<T, EvalProblem> {
         let resolver = Resolver {
             scope: self,
             patterns: &expression.0.patterns,

@@ -1,6 +1,7 @@
 //! Tests of expressions, through the public interface.
 
 mod protobuf;
+mod values;
 
 use std::sync::{Arc, LazyLock};
 
@@ -303,6 +304,8 @@ fn expressions_read_the_message() {
 #[test]
 fn times_convert_and_compute() {
     let payload = r#"{"time":"2026-01-01T01:00:30+01:00","ms":1767225600123,"s":1767225600}"#;
+    let milliseconds = "`timestamp` failed: the time is after the year 9999; a number counts \
+                        seconds, so divide milliseconds by 1000.0; it reads `json.ms`";
     for (text, expected) in [
         ("int(timestamp(json.time))", "1767225630"),
         ("received_at.unixNanos()", "1767225600123000456"),
@@ -322,14 +325,8 @@ fn times_convert_and_compute() {
             "(duration('90m') + received_at).getHours('Asia/Tokyo')",
             "10",
         ),
-        (
-            "timestamp(json.ms)",
-            "`timestamp` failed: timestamp out of range; it reads `json.ms`",
-        ),
-        (
-            "timestamp(json.ms + 0.5)",
-            "`timestamp` failed: timestamp out of range; it reads `json.ms`",
-        ),
+        ("timestamp(json.ms)", milliseconds),
+        ("timestamp(json.ms + 0.5)", milliseconds),
         (
             "timestamp(json.s * 10).unixNanos()",
             "`unixNanos` failed: timestamp out of range; it reads `json.s`",
@@ -525,7 +522,7 @@ fn failures_name_their_reason_but_no_value() {
         (
             "timestamp(json.a)",
             r#"{"a":"2026-01-01T10:00:00"}"#,
-            "`timestamp` failed: the text is not RFC 3339; for a time without an offset",
+            "`timestamp` failed: the time has no offset; add its zone",
         ),
     ] {
         let reason = eval(text, payload);
@@ -639,6 +636,11 @@ fn compile_errors_point_at_their_cause() {
             "received_at.formatTime('%Q')",
             "'%Q'",
             "invalid time format",
+        ),
+        (
+            "timestamp(topic, '%F %I:%M', 'UTC')",
+            "'%F %I:%M'",
+            "invalid time format: `%I`",
         ),
         ("topic.matches(topic)", "topic", "its cost is unbounded"),
         (

@@ -105,11 +105,8 @@ fn check_protobuf_fields(
     location: Location,
     out: &mut Diagnostics,
 ) {
-    let fields = expression.fields_of("protobuf").unwrap_or_default();
-    let lacks = |name: &&&str| read.is_some_and(|read| !read.has_field(name));
-    if let Some(name) = fields.iter().find(lacks) {
-        report!(out, error "E058" at location, "the type of `protobuf.read` has no field `{name}`";
-            help: "write the name as in the `.proto` file");
+    if let Some(Err(error)) = read.map(|read| read.check(expression)) {
+        out.error("E058", location, error.to_string(), error.help());
     }
 }
 

@@ -243,6 +243,8 @@ pub(crate) struct InvalidLine {
 enum LineProblem {
     #[error("it does not start with a measurement and optional tags")]
     Series,
+    #[error("it starts with `key=value` instead of a measurement; convert it with `transform`")]
+    PairAsMeasurement,
     #[error("a field is not written as `key=value`")]
     Field,
     #[error("a name ends with a backslash")]
@@ -314,6 +316,10 @@ fn check_series(text: &str) -> Result<(), LineProblem> {
     // InfluxDB skips NUL like white space.
     if measurement.is_empty() || measurement.starts_with('\0') {
         return Err(LineProblem::Series);
+    }
+    // InfluxDB would take `temp=21.5 hum=40`, and create a measurement for each temperature.
+    if !split_at_unescaped(measurement, b"=").1.is_empty() {
+        return Err(LineProblem::PairAsMeasurement);
     }
     check_name(measurement)?;
     while let Some(tag) = tags.strip_prefix(',') {

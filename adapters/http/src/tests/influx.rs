@@ -127,6 +127,8 @@ fn line_protocol_is_validated_and_stamped() {
         "m v=1 now",
         "m,t v=1",
         "m,t=1",
+        "temp=21.5 hum=40",
+        "temp=21.5,hum=40 battery=3",
         r#"f k\\="a=""#,
         r#"m a\\=1,b="x""#,
         r"m\\ v=1",
@@ -153,6 +155,13 @@ fn timestamp_has_the_precision_of_the_url() {
             named,
             "2026-01-01T01:00:00.5000019+01:00",
             " 1767225600500001",
+        ),
+        ("s", named, "2026-01-01T01:00:00+0100", " 1767225600"),
+        (
+            "s",
+            named,
+            "2300-01-01T00:00:00Z",
+            "line protocol can express",
         ),
         ("ms", named, "1767225601.25", " 1767225601250"),
         ("s", named, "1767225600123", "`timestamp()`"),
@@ -314,6 +323,8 @@ proptest! {
         let payload = serde_json::json!({ key: value }).to_string();
         let encode = encoder("batch.measurement = 'm{1}'\nbatch.tags.t = '{1}'");
         let line = encode(&reading(&device, &payload));
+        // Only the route's own measurement may contain `=`.
+        let line = line.replacen('=', "_", device.matches('=').count());
         prop_assert_eq!(line_protocol::stamp(&line, 0), Ok(format!("{line}\n")));
         prop_assert!(line.ends_with("\" 7") && !line.contains('\n'), "{}", line);
     }

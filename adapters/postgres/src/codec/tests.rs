@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use weida_engine::{Envelope, Route, Template, Topic, WEIDA};
+use weida_time::TimeError;
 
 use super::comparison::Comparison;
 use super::row::{Row, RowError};
@@ -113,9 +114,47 @@ fn times_are_unix_seconds_up_to_the_year_9999() {
         r#""1700000000000""#,
         r#""10000-01-01""#,
     ] {
-        assert_eq!(time(json), Err(ValueError::TooLate), "{json}");
+        assert_eq!(time(json), Err(TimeError::TooLate.into()), "{json}");
     }
-    assert_eq!(time("-1e999"), Err(ValueError::TooEarly));
+    assert_eq!(time("-1e999"), Err(TimeError::TooEarly.into()));
+}
+
+#[test]
+fn number_is_no_date_or_time_of_day_unless_its_unit_is_clear() {
+    let date = convert("date_out", "1700000000");
+    assert_eq!(date.unwrap(), "2023-11-14 22:13:20 UTC");
+    for json in ["5644", "-5644", "20260304", "1700000000000"] {
+        assert_eq!(
+            convert("date_out", json),
+            Err(ValueError::NumberAsDate),
+            "{json}"
+        );
+    }
+    assert_eq!(
+        convert("date_out[]", "[5644]"),
+        Err(ValueError::NumberAsDate)
+    );
+    for json in ["49500", "1700000000"] {
+        assert_eq!(
+            convert("time_out", json),
+            Err(ValueError::NumberAsTimeOfDay)
+        );
+    }
+}
+
+#[test]
+fn escaped_zero_byte_does_not_fit_jsonb() {
+    for (type_name, json, fits) in [
+        ("jsonb", r#"{"a": "x\u0000"}"#, false),
+        ("jsonb", r#"["\\\u0000"]"#, false),
+        ("jsonb", r#"["\\u0000"]"#, true),
+        ("json", r#"{"a": "x\u0000"}"#, true),
+    ] {
+        let column = json!({ "kind": "Json", "type_name": type_name });
+        let column: Column = serde_json::from_value(column).unwrap();
+        let expected = (!fits).then_some(ValueError::NulInJsonb);
+        assert_eq!(from_json(json, &column).err(), expected, "{json}");
+    }
 }
 
 #[test]
@@ -176,6 +215,11 @@ fn no_time_is_left_to_a_guess_of_the_server() {
         ("timestamptz_out", "-infinity", true),
         ("timestamptz_out", "2026-03-04 05:06 Etc/GMT+1", true),
         ("timestamptz_out", "now", true),
+        ("timestamptz_out", "Wed Mar 04 09:06:07 CST 2026", false),
+        ("timestamptz_out", "2026-03-04 10:36:07ist", false),
+        ("timestamptz_out", "2026-03-04 05:06 CET", true),
+        ("timestamptz_out", "2026-03-04 05:06 Brazil/East", true),
+        ("timetz_out", "05:06 BST", false),
         ("timestamptz_out[]", "{2026-03-04,04.03.2026}", false),
         ("time_out", "050607", true),
         ("time_out", "5:06 PM", true),

@@ -1,9 +1,18 @@
 //! Recognizes the texts from which PostgreSQL (12 to 18) would guess a time.
 
+use weida_time::Reading;
+
 use super::table::TypeKind;
 
 const MONTHS: [&str; 12] = [
     "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
+];
+
+/// The abbreviations that are in use for several offsets. The server would pick one: `CST` is
+/// Chicago's time there, and not that of China or Cuba.
+const AMBIGUOUS_ZONES: [&str; 21] = [
+    "ACT", "ADT", "AMST", "AMT", "AST", "BDT", "BST", "CAST", "CCT", "CDT", "CST", "EAST", "ECT",
+    "GST", "IST", "MST", "NFT", "PST", "SST", "WAST", "WST",
 ];
 
 /// The reason why the server would guess a time.
@@ -13,12 +22,21 @@ pub(crate) enum UnclearTime {
     YearNotFirst,
     #[error("the server would misread an offset after a name such as `GMT` or `UTC`")]
     OffsetAfterName,
+    #[error("`{0}` stands for several time zones, so the server would guess")]
+    AmbiguousZone(&'static str),
 }
 
 /// Checks a time, date or time of day.
 pub(super) fn check(text: &str, kind: TypeKind) -> Result<(), UnclearTime> {
+    // The server agrees on these forms. It gets the text, whose offset a `timetz` keeps.
+    if Reading::iso(text).is_ok() {
+        return Ok(());
+    }
     if has_offset_after_name(text) {
         return Err(UnclearTime::OffsetAfterName);
+    }
+    if let Some(abbreviation) = ambiguous_zone(text) {
+        return Err(UnclearTime::AmbiguousZone(abbreviation));
     }
     let is_year_later = match first_date_digits(text) {
         Some(1 | 2) => true,
@@ -63,8 +81,20 @@ fn first_date_digits(text: &str) -> Option<usize> {
     })
 }
 
-fn names_month(text: &str) -> bool {
+/// Returns the runs of letters. The name of a zone, such as `Brazil/East`, stays one word.
+fn words(text: &str) -> impl Iterator<Item = &str> {
     let words = text.split(|char: char| !char.is_ascii_alphabetic() && char != '/');
-    let mut starts = words.flat_map(|word| word.trim_start_matches('/').get(..3));
+    words.filter(|word| !word.is_empty())
+}
+
+fn ambiguous_zone(text: &str) -> Option<&'static str> {
+    words(text).find_map(|word| {
+        let mut zones = AMBIGUOUS_ZONES.into_iter();
+        zones.find(|zone| word.eq_ignore_ascii_case(zone))
+    })
+}
+
+fn names_month(text: &str) -> bool {
+    let mut starts = words(text).flat_map(|word| word.trim_start_matches('/').get(..3));
     starts.any(|start| MONTHS.iter().any(|month| start.eq_ignore_ascii_case(month)))
 }

@@ -4,11 +4,11 @@
 
 use std::borrow::Cow;
 
-use chrono::{DateTime, Datelike as _};
 use data_encoding::{BASE64, HEXLOWER};
 use serde_json::value::RawValue;
 use weida_engine::ColumnValue;
 use weida_engine::message::json;
+use weida_time::TimeError;
 
 use super::table::{Column, TypeKind};
 use super::time_text::{self, UnclearTime};
@@ -28,19 +28,26 @@ pub(crate) enum ValueError {
     NotWhole,
     #[error("it is not a number")]
     NotNumber,
+    #[error(transparent)]
+    Time(#[from] TimeError),
     #[error(
-        "the time is after the year 9999; a number counts seconds, so divide milliseconds by \
-         1000.0 in `to.columns`"
+        "a number is a date only as Unix seconds of nine or ten digits; send text such as \
+         \"1985-06-15\", or write `timestamp(days * 86400)` in `to.columns`"
     )]
-    TooLate,
-    #[error("the time is before the year 1")]
-    TooEarly,
+    NumberAsDate,
+    #[error(
+        "a number is not a time of day; send text such as \"13:45:00\", or write \
+         `timestamp(seconds)` in `to.columns`"
+    )]
+    NumberAsTimeOfDay,
     #[error("{0}; read it with `timestamp(text, format, zone)`")]
     UnclearTime(#[from] UnclearTime),
     #[error("it is not valid Unicode text")]
     NotText,
     #[error("it contains the character U+0000")]
     Nul,
+    #[error("it contains `\\u0000`, which `jsonb` cannot store; a column of the type `json` can")]
+    NulInJsonb,
     #[error("the list nests more than {MAX_DIMENSIONS} levels deep")]
     TooDeep,
 }
@@ -50,7 +57,7 @@ type Converted<'a> = Result<Option<Cow<'a, str>>, ValueError>;
 /// Converts valid JSON without surrounding white space.
 pub(crate) fn from_json<'a>(json: &'a str, column: &Column) -> Converted<'a> {
     if !column.is_array {
-        scalar(json, column.kind)
+        storable(scalar(json, column.kind), column)
     } else if json.starts_with('[') {
         Ok(Some(array(json, column.kind, 1)?.into()))
     } else {
@@ -74,8 +81,25 @@ pub(crate) fn from_result<'a>(value: &'a ColumnValue, column: &Column) -> Conver
                 .map(|value| scalar_result(value, column.kind).map(item));
             Ok(Some(array_literal(items)?.into()))
         }
-        ColumnValue::Bytes(_) | ColumnValue::List(_) => scalar_result(value, column.kind),
+        ColumnValue::Bytes(_) | ColumnValue::List(_) => {
+            storable(scalar_result(value, column.kind), column)
+        }
     }
+}
+
+/// Rejects JSON that the server would reject as an "unsupported Unicode escape sequence".
+fn storable<'a>(converted: Converted<'a>, column: &Column) -> Converted<'a> {
+    match converted? {
+        Some(json) if column.type_name == "jsonb" && has_escaped_nul(&json) => {
+            Err(ValueError::NulInJsonb)
+        }
+        other => Ok(other),
+    }
+}
+
+fn has_escaped_nul(json: &str) -> bool {
+    // The backslash may itself be escaped.
+    json.contains(r"\u0000") && json.split(r"\\").any(|part| part.contains(r"\u0000"))
 }
 
 /// Returns the result of an expression as JSON, in which `encode` gives the text of bytes.
@@ -169,7 +193,9 @@ fn text(text: Cow<'_, str>, kind: TypeKind) -> Result<Cow<'_, str>, ValueError> 
         // Sensors often report a word such as `unavailable`. The server would reject it too, but
         // at the cost of splitting the batch.
         TypeKind::Integer | TypeKind::Number if is_word(&text) => Err(ValueError::NotNumber),
-        TypeKind::Timestamp | TypeKind::Date if is_too_late(&text) => Err(ValueError::TooLate),
+        TypeKind::Timestamp | TypeKind::Date if is_too_late(&text) => {
+            Err(TimeError::TooLate.into())
+        }
         TypeKind::Timestamp | TypeKind::Date if is_unix_time(&text) => unix_time(&text),
         TypeKind::Integer => Ok(without_zero_fraction(&text).to_owned().into()),
         // These types skip a date only if a space follows it.
@@ -213,7 +239,11 @@ fn number(json: &str, kind: TypeKind) -> Result<Cow<'_, str>, ValueError> {
             let integer = json.parse().ok().or_else(|| whole_number(json));
             Ok(integer.ok_or(ValueError::NotWhole)?.to_string().into())
         }
-        TypeKind::Timestamp | TypeKind::Date | TypeKind::TimeOfDay => unix_time(json),
+        TypeKind::Timestamp => unix_time(json),
+        TypeKind::Date if is_unix_time(json) => unix_time(json),
+        // Debezium counts days for a date, and microseconds for a time of day.
+        TypeKind::Date => Err(ValueError::NumberAsDate),
+        TypeKind::TimeOfDay => Err(ValueError::NumberAsTimeOfDay),
         TypeKind::Number
         | TypeKind::TimeRange
         | TypeKind::Json
@@ -241,14 +271,7 @@ fn whole_number(json: &str) -> Option<i64> {
 
 fn unix_time(json: &str) -> Result<Cow<'static, str>, ValueError> {
     let seconds: f64 = json.parse().map_err(|_| ValueError::NotNumber)?;
-    if seconds >= END_OF_TIME as f64 {
-        return Err(ValueError::TooLate);
-    }
-    // The product of a distant time and a million would not be exact as a double.
-    let whole = (seconds.trunc() as i64).saturating_mul(1_000_000);
-    let micros = whole.saturating_add((seconds.fract() * 1e6).round() as i64);
-    let time = DateTime::from_timestamp_micros(micros).filter(|time| time.year() >= 1);
-    Ok(time.ok_or(ValueError::TooEarly)?.to_string().into())
+    Ok(weida_time::from_unix_seconds(seconds)?.to_string().into())
 }
 
 fn array(json: &str, kind: TypeKind, dimension: usize) -> Result<String, ValueError> {

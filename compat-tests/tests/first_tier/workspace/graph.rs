@@ -13,16 +13,23 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("weida-broker", &["weida-core", "weida", "weida-store"]),
     ("weida-engine", &["weida-core"]),
     ("weida-store", &[]),
+    ("weida-time", &[]),
     ("weida-net", &["weida-engine"]),
     ("weida-login", &["weida-engine", "weida-net"]),
     ("weida-cluster", &["weida-engine"]),
-    ("weida-expr", &["weida-engine"]),
+    ("weida-expr", &["weida-engine", "weida-time"]),
     ("weida-mqtt", &["weida-core", "weida-engine", "weida-net"]),
     ("weida-nats", &["weida-core", "weida-engine", "weida-net"]),
     ("weida-amqp", &["weida-core", "weida-engine", "weida-net"]),
-    ("weida-http", &["weida-core", "weida-engine", "weida-net"]),
+    (
+        "weida-http",
+        &["weida-core", "weida-engine", "weida-net", "weida-time"],
+    ),
     ("weida-kafka", &["weida-core", "weida-engine", "weida-net"]),
-    ("weida-postgres", &["weida-engine", "weida-net"]),
+    (
+        "weida-postgres",
+        &["weida-engine", "weida-net", "weida-time"],
+    ),
     ("weida-zmq", &["weida-core", "weida-engine"]),
     // The only adapter that may depend on the runtime.
     (

@@ -484,7 +484,8 @@ async fn recipes_work(kafka: &Kafka) {
     .await;
     let config = config.replace("kafkas://kafka.example:9093", &cluster);
     let copy = postgres::builder(&config).start().await;
-    postgres::expect_rows(&db, "TABLE customers ORDER BY id", &["1|Ann|t", "2|Bob|f"]).await;
+    let query = "SELECT id, name, deleted FROM customers ORDER BY id";
+    postgres::expect_rows(&db, query, &["1|Ann|t", "2|Bob|f"]).await;
     let route = api(&copy, "routes/customers").await;
     assert_eq!([&route["filtered"], &route["dead_lettered"]], [1, 0]);
 }

@@ -38,6 +38,8 @@ async fn values_keep_their_meaning() {
         ("timestamptz", "1700000000000"),
         ("timestamptz", r#""04.03.2026 05:06:07""#),
         ("timestamptz", r#""Wed Mar 04 2026 05:06:07 GMT+0100""#),
+        ("date", "5644"),
+        ("time", "49500"),
         ("daterange", r#""[04.03.2026,)""#),
     ];
     let all = unfit

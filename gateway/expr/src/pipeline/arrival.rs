@@ -7,7 +7,7 @@ use cel::common::ast::{EntryExpr, Expr, LiteralValue};
 use super::Expressions;
 use crate::Expression;
 use crate::document::Projection;
-use crate::rewrite::{operands, selected_from};
+use crate::rewrite::{operands, selected_from, without_charges};
 
 const RECEIVED_AT: &str = "received_at";
 /// The variables through which an expression reads the fields of a stamped payload.
@@ -124,7 +124,7 @@ impl ArrivalStamps {
 
 /// Returns the variable and the field of `a.b`, `a["b"]` and their optional forms.
 fn selection(tree: &IdedExpr) -> Option<(&str, &str)> {
-    let Expr::Ident(variable) = &selected_from(&tree.expr)?.expr else {
+    let Expr::Ident(variable) = &without_charges(selected_from(&tree.expr)?).expr else {
         return None;
     };
     let field = match &tree.expr {

@@ -59,6 +59,46 @@ fn descriptor(name: &str, fields: &[(&str, i32, Type)]) -> DescriptorProto {
     }
 }
 
+fn well_known_types() -> Vec<DescriptorProto> {
+    let time = [("seconds", 1, Type::Int64), ("nanos", 2, Type::Int32)];
+    let mut object = descriptor("Struct", &[("fields*:FieldsEntry", 1, Type::Message)]);
+    let entry = [("key", 1, Type::String), ("value:Value", 2, Type::Message)];
+    object.nested_type = vec![descriptor("FieldsEntry", &entry)];
+    let mut value = descriptor(
+        "Value",
+        &[
+            ("null_value|:NullValue", 1, Type::Enum),
+            ("number_value|", 2, Type::Double),
+            ("string_value|", 3, Type::String),
+            ("bool_value|", 4, Type::Bool),
+            ("struct_value|:Struct", 5, Type::Message),
+            ("list_value|:ListValue", 6, Type::Message),
+        ],
+    );
+    value.enum_type = vec![enumeration("NullValue", &["NULL_VALUE"])];
+    vec![
+        descriptor("Timestamp", &time),
+        descriptor("BoolValue", &[("value", 1, Type::Bool)]),
+        descriptor("ListValue", &[("values*:Value", 1, Type::Message)]),
+        object,
+        value,
+    ]
+}
+
+/// Describes an enum whose values count from 0.
+fn enumeration(name: &str, values: &[&str]) -> EnumDescriptorProto {
+    let value = |(name, number): (&&str, i32)| EnumValueDescriptorProto {
+        name: Some((*name).into()),
+        number: Some(number),
+        options: None,
+    };
+    EnumDescriptorProto {
+        name: Some(name.into()),
+        value: values.iter().zip(0..).map(value).collect(),
+        ..EnumDescriptorProto::default()
+    }
+}
+
 fn message_type(name: &str) -> MessageType {
     let file = |package: &str, syntax: &str, message_type| FileDescriptorProto {
         name: Some(package.into()),
@@ -84,10 +124,6 @@ fn message_type(name: &str) -> MessageType {
         descriptor("Payload", &payload),
         descriptor("Metric", &metric),
     ];
-    let time = descriptor(
-        "Timestamp",
-        &[("seconds", 1, Type::Int64), ("nanos", 2, Type::Int32)],
-    );
     let mut event = descriptor(
         "Event",
         &[
@@ -97,27 +133,23 @@ fn message_type(name: &str) -> MessageType {
             ("at:.google.protobuf.Timestamp", 4, Type::Message),
             ("tags*:TagsEntry", 5, Type::Message),
             ("next:Event", 6, Type::Message),
+            ("object:.google.protobuf.Struct", 7, Type::Message),
+            ("open:.google.protobuf.BoolValue", 8, Type::Message),
+            ("any:.google.protobuf.Value", 9, Type::Message),
+            ("log:Log", 10, Type::Message),
         ],
     );
+    let log = descriptor("Log", &[("events*:Event", 1, Type::Message)]);
     event.nested_type = vec![descriptor(
         "TagsEntry",
         &[("key", 1, Type::Int32), ("value", 2, Type::String)],
     )];
-    let level = |(name, number): (&str, i32)| EnumValueDescriptorProto {
-        name: Some(name.into()),
-        number: Some(number),
-        options: None,
-    };
-    event.enum_type = vec![EnumDescriptorProto {
-        name: Some("Level".into()),
-        value: [("LOW", 0), ("HIGH", 1)].map(level).into(),
-        ..EnumDescriptorProto::default()
-    }];
-    let mut app = file("app", "proto3", vec![event]);
+    event.enum_type = vec![enumeration("Level", &["LOW", "HIGH"])];
+    let mut app = file("app", "proto3", vec![event, log]);
     app.dependency = vec!["google.protobuf".into()];
     let file = vec![
         file("sparkplug", "proto2", sparkplug),
-        file("google.protobuf", "proto3", vec![time]),
+        file("google.protobuf", "proto3", well_known_types()),
         app,
     ];
     MessageType::new(&FileDescriptorSet { file }.encode_to_vec(), name).unwrap()
@@ -165,6 +197,96 @@ fn defaults_enums_maps_and_timestamps_convert() {
             "{'count': -2.0, 'level': 'HIGH', 'raw': 'aGk=', 'at': received_at, 'tags': {'7': 'a'}}"
         ),
         r#"{"at":"2026-01-01T00:00:00.123000456Z","count":-2,"level":1,"raw":"aGk=","tags":{"7":"a"}}"#
+    );
+}
+
+#[test]
+fn structs_and_wrappers_are_plain_values() {
+    // The field 7 with {"temp": 35.5}, and the field 8 with false.
+    let uplink = HEXLOWER
+        .decode(b"3a130a110a0474656d701209110000000000c041404200")
+        .unwrap();
+    let text = "[has(protobuf.object.temp) && protobuf.object.temp > 30, protobuf.open]";
+    assert_eq!(
+        convert("app.Event", text, &uplink).unwrap(),
+        b"[true,false]"
+    );
+    let written = convert(
+        "app.Event",
+        "{'object': {'temp': 35.5}, 'open': false}",
+        b"",
+    );
+    assert_eq!(written, Ok(uplink));
+
+    let text = "{'any': null, 'open': null, 'object': {'a': [0, 'x', null, {'b': false}, []], \
+                'id': 9007199254740993, 'raw': b'hi', 'at': timestamp(0)}}";
+    let encoded = convert("app.Event", text, b"").unwrap();
+    let read = convert(
+        "app.Event",
+        "[protobuf.any, has(protobuf.open), protobuf.object]",
+        &encoded,
+    );
+    let expected = concat!(
+        r#"[null,false,{"a":[0.0,"x",null,{"b":false},[]],"at":"1970-01-01T00:00:00Z","#,
+        r#""id":"9007199254740993","raw":"aGk="}]"#
+    );
+    assert_eq!(String::from_utf8(read.unwrap()).unwrap(), expected);
+    for text in ["{'object': [1]}", "{'open': {'value': true}}"] {
+        assert!(convert("app.Event", text, b"").is_err(), "{text}");
+    }
+}
+
+#[test]
+fn check_follows_paths_through_the_schema() {
+    let event = message_type("app.Event");
+    for (text, expected) in [
+        ("has(protobuf.next.next.cuont)", "did you mean `count`?"),
+        ("protobuf.?next['nope']", "`app.Event` has no field `nope`"),
+        ("protobuf.log.events[0].nope", "has no field `nope`"),
+        (
+            "protobuf.log.events.exists(e, has(e.nope))",
+            "has no field `nope`",
+        ),
+        (
+            "protobuf.log.events.filter(e, true).map(e, e.nope)",
+            "has no field `nope`",
+        ),
+        ("protobuf.log.events.count", "before `count` has no fields"),
+        ("protobuf.open.value", "before `value` has no fields"),
+        ("protobuf.level == 'HIGH'", "write its number, 1"),
+        (
+            "'LOW' != protobuf.?next.level.orValue(0)",
+            "write its number, 0",
+        ),
+        (
+            "protobuf.log.events.all(e, e.level in ['HIGH'])",
+            "never equals \"HIGH\"",
+        ),
+        (
+            "'HIGH' in protobuf.log.events.map(e, e.level)",
+            "never equals \"HIGH\"",
+        ),
+    ] {
+        let error = event.check(&compile(text)).unwrap_err();
+        let report = format!("{error}; {}", error.help());
+        assert!(report.contains(expected), "{text}: {report}");
+    }
+    for text in [
+        "protobuf.object.a[0].b == 'x' && protobuf.any.c && protobuf.level == 1",
+        "protobuf.tags[7] == 'x' && protobuf.tags.all(k, k > 0)",
+        "protobuf.log.events.map(e, {'n': e.count}).all(e, e.n > 0)",
+        "protobuf.merge({'site': 'ulm'}).site == json.site",
+    ] {
+        assert_eq!(event.check(&compile(text)), Ok(()), "{text}");
+    }
+}
+
+#[test]
+fn prefix_of_a_schema_registry_is_named() {
+    let error = convert("app.Event", "protobuf", b"\0\0\0\0\x07\0\x08\x02").unwrap_err();
+    assert!(
+        error.contains("schema registry") && error.ends_with("first type"),
+        "{error}"
     );
 }
 

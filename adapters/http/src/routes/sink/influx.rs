@@ -1,12 +1,12 @@
 //! Converts a message to points in the batch format `influx`.
 
 use bytes::Bytes;
-use chrono::DateTime;
 use serde_json::Value;
 use weida_engine::adapter::PayloadEncoder;
 use weida_engine::message::json;
 use weida_engine::message::names::TEXT;
 use weida_engine::{DropCause, Envelope, NameRejected, Route, Template};
+use weida_time::{Reading, TimeError};
 
 use crate::codec::line_protocol::{self, InvalidLine, KeysTooLong, Precision};
 use crate::config::broker::{BatchConfig, BatchFormat};
@@ -30,11 +30,10 @@ enum PointError {
     Keys(#[from] KeysTooLong),
     #[error("`batch.measurement` is empty for this message")]
     NoMeasurement,
-    #[error(
-        "`batch.time` is neither RFC 3339 with an offset nor Unix seconds, or is after the year \
-         2262; convert it with `timestamp()`"
-    )]
-    Time,
+    #[error("cannot read `batch.time`: {0}; convert it with `timestamp()`")]
+    Time(#[from] TimeError),
+    #[error("`batch.time` is outside the years 1678 to 2261, which line protocol can express")]
+    TimeRange,
 }
 
 impl From<PointError> for NameRejected {
@@ -43,9 +42,11 @@ impl From<PointError> for NameRejected {
             PointError::Template(rejected) => rejected.cause,
             PointError::NoMeasurement => DropCause::BadName,
             PointError::Keys(_) => DropCause::TooLarge,
-            PointError::NotText | PointError::Json(_) | PointError::Line(_) | PointError::Time => {
-                DropCause::BadPayload
-            }
+            PointError::NotText
+            | PointError::Json(_)
+            | PointError::Line(_)
+            | PointError::Time(_)
+            | PointError::TimeRange => DropCause::BadPayload,
         };
         let reason = format!("cannot write line protocol: {error}");
         Self { cause, reason }
@@ -139,8 +140,8 @@ impl InfluxEncoder {
         let Some(template) = &self.time else {
             return Ok(self.precision.arrival(envelope.time_or_arrival_nanos()));
         };
-        let nanos = parse_time(&route.render_text(template, envelope)?);
-        Ok(self.precision.timestamp(nanos.ok_or(PointError::Time)?))
+        let nanos = parse_time(&route.render_text(template, envelope)?)?;
+        Ok(self.precision.timestamp(nanos))
     }
 }
 
@@ -159,13 +160,11 @@ fn parse_json(text: &str) -> Result<Value, serde_json::Error> {
     })
 }
 
-/// Converts RFC 3339 or Unix seconds to nanoseconds since the Unix epoch.
-fn parse_time(text: &str) -> Option<i64> {
-    match text.parse::<f64>() {
-        // A double has no more digits than microseconds for a current time.
-        Ok(seconds) if seconds.is_finite() => ((seconds * 1e6).round() as i64).checked_mul(1000),
-        _ => DateTime::parse_from_rfc3339(text)
-            .ok()?
-            .timestamp_nanos_opt(),
-    }
+/// Converts a time with an offset, or Unix seconds, to nanoseconds since the Unix epoch.
+fn parse_time(text: &str) -> Result<i64, PointError> {
+    let time = match text.trim().parse() {
+        Ok(seconds) => weida_time::from_unix_seconds(seconds)?,
+        Err(_) => Reading::iso(text)?.instant()?,
+    };
+    time.timestamp_nanos_opt().ok_or(PointError::TimeRange)
 }
