@@ -63,7 +63,7 @@ impl Requester {
             _ => None,
         };
         let mut driver = SinkDriver::new(sink.completer(), config.in_flight.clone());
-        driver.replies = pending::table(policy);
+        driver.replies = pending::table();
         Self {
             info_subject,
             driver,

@@ -1,14 +1,16 @@
 //! The requests that a sink has sent, until their replies arrive or their deadlines pass.
 //!
 //! The first reply completes the delivery. If the requester accepts several replies, the request
-//! then stays in the table as *answered*, and later replies pass directly to the source.
+//! then stays in the table as *answered*, and later replies pass directly to the source. Few
+//! protocols mark the last reply, so it stays until its deadline, unless memory runs out.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::iter::once;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tracing::warn;
 
 use super::connection_end::ConnectionEnd;
 use crate::{Completer, DeliveryId, Outcome, Reason, Reply, ReplyQueues, ReplySender, Route};
@@ -17,6 +19,10 @@ use crate::{Completer, DeliveryId, Outcome, Reason, Reply, ReplyQueues, ReplySen
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The smallest table from which the requests that their route has given up are removed early.
 const MIN_SWEEP_AT: usize = 256;
+/// The memory for the answered requests of one table.
+const MAX_ANSWERED_BYTES: usize = 64 << 20;
+/// The memory that an answered request takes in the sink and the source. Most of it is its queue.
+const ANSWERED_BYTES: usize = 2 << 10;
 
 /// The number by which a reply names its request.
 pub type RequestId = u128;
@@ -102,17 +108,48 @@ impl<T> PendingReply<T> {
     }
 }
 
+/// Requests by ID and by deadline.
+#[derive(Debug)]
+struct Requests<T> {
+    by_id: BTreeMap<RequestId, PendingReply<T>>,
+    deadlines: BTreeSet<(Instant, RequestId)>,
+}
+
+impl<T> Requests<T> {
+    const fn new() -> Self {
+        Self {
+            by_id: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+        }
+    }
+
+    fn insert(&mut self, id: RequestId, request: PendingReply<T>) {
+        self.deadlines.insert((request.deadline, id));
+        self.by_id.insert(id, request);
+    }
+
+    fn remove(&mut self, id: RequestId) -> Option<PendingReply<T>> {
+        let request = self.by_id.remove(&id)?;
+        self.deadlines.remove(&(request.deadline, id));
+        Some(request)
+    }
+
+    /// Returns the earliest deadline, and the request that has it.
+    fn first(&self) -> Option<(Instant, RequestId)> {
+        self.deadlines.first().copied()
+    }
+}
+
 /// The requests of one reply address. They may belong to several routes.
 ///
 /// Each route limits its open requests. Those that have failed or were cancelled stay until their deadline,
 /// or until the table has doubled.
 #[derive(Debug)]
 pub struct PendingReplies<T> {
-    requests: BTreeMap<RequestId, PendingReply<T>>,
-    deadlines: BTreeSet<(Instant, RequestId)>,
-    /// The answered requests, oldest first.
-    answered: VecDeque<RequestId>,
-    max_answered: usize,
+    unanswered: Requests<T>,
+    answered: Requests<T>,
+    /// Whether an answered request has ended early since there last were none.
+    is_out_of_memory: bool,
     queues: ReplyQueues,
     sweep_at: usize,
     on_deadline: fn(PendingReply<T>),
@@ -120,26 +157,18 @@ pub struct PendingReplies<T> {
 
 impl<T> Default for PendingReplies<T> {
     fn default() -> Self {
-        Self::with_max_answered(0)
-    }
-}
-
-impl<T> PendingReplies<T> {
-    /// Creates a table that keeps the `max_answered` most recently answered requests open for
-    /// [later replies](Self::forward).
-    #[must_use]
-    pub fn with_max_answered(max_answered: usize) -> Self {
         Self {
-            requests: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
-            answered: VecDeque::new(),
-            max_answered,
+            unanswered: Requests::new(),
+            answered: Requests::new(),
+            is_out_of_memory: false,
             queues: ReplyQueues::default(),
             sweep_at: MIN_SWEEP_AT,
             on_deadline: PendingReply::time_out,
         }
     }
+}
 
+impl<T> PendingReplies<T> {
     /// Replaces [`PendingReply::time_out`], for a sink that collects replies until the deadline.
     #[must_use]
     pub fn on_deadline(self, on_deadline: fn(PendingReply<T>)) -> Self {
@@ -152,7 +181,7 @@ impl<T> PendingReplies<T> {
     /// Returns the number of requests that have no reply yet.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.requests.len() - self.answered.len()
+        self.unanswered.by_id.len()
     }
 
     /// Returns whether every request has a reply.
@@ -164,7 +193,7 @@ impl<T> PendingReplies<T> {
     /// Returns whether a request that has its first reply may get more.
     #[must_use]
     pub fn has_answered(&self) -> bool {
-        !self.answered.is_empty()
+        !self.answered.by_id.is_empty()
     }
 
     /// Returns whether a drain can end, because no route waits for a reply. This locks the routes.
@@ -175,18 +204,17 @@ impl<T> PendingReplies<T> {
 
     /// Iterates over the requests that have no reply yet, by ascending ID.
     pub fn iter(&self) -> impl Iterator<Item = (RequestId, &PendingReply<T>)> {
-        let requests = self.requests.iter().map(|(id, request)| (*id, request));
-        requests.filter(|(_, request)| !request.is_answered())
+        let requests = self.unanswered.by_id.iter();
+        requests.map(|(id, request)| (*id, request))
     }
 
     /// Adds a request under an `id` that is not in use.
     pub fn insert(&mut self, id: RequestId, request: PendingReply<T>) {
-        debug_assert!(!self.requests.contains_key(&id));
+        debug_assert!(self.get_mut(id).is_none());
         if self.len() >= self.sweep_at {
             self.remove_cancelled();
         }
-        self.deadlines.insert((request.deadline, id));
-        self.requests.insert(id, request);
+        self.unanswered.insert(id, request);
     }
 
     /// Removes the requests for which no route waits any more. This locks the routes.
@@ -200,40 +228,55 @@ impl<T> PendingReplies<T> {
 
     /// Returns a request, which may be answered.
     pub fn get_mut(&mut self, id: RequestId) -> Option<&mut PendingReply<T>> {
-        self.requests.get_mut(&id)
+        let unanswered = self.unanswered.by_id.get_mut(&id);
+        unanswered.or_else(|| self.answered.by_id.get_mut(&id))
     }
 
     /// Takes out a request, without completing it.
     pub fn remove(&mut self, id: RequestId) -> Option<PendingReply<T>> {
-        let request = self.requests.remove(&id)?;
-        self.deadlines.remove(&(request.deadline, id));
-        if request.is_answered() {
-            self.answered.retain(|other| *other != id);
-        }
-        Some(request)
+        let unanswered = self.unanswered.remove(id);
+        unanswered.or_else(|| self.answered.remove(id))
     }
 
     /// Passes on a reply that others may follow. Returns `false` if the request is unknown, or if
     /// its requester is gone or too slow.
     pub fn forward(&mut self, id: RequestId, mut reply: Reply) -> bool {
-        let Some(request) = self.requests.get_mut(&id) else {
-            return false;
-        };
-        if let Some(sender) = &request.later_replies {
+        let answered = self.answered.by_id.get(&id);
+        if let Some(sender) = answered.and_then(|request| request.later_replies.as_ref()) {
             let is_sent = sender.send(reply);
             if sender.is_closed() {
-                self.remove(id);
+                self.answered.remove(id);
             }
             return is_sent;
         }
+        let Some(mut request) = self.unanswered.remove(id) else {
+            return false;
+        };
         request.later_replies = Some(self.queues.open(&mut reply));
         let outcome = Outcome::Reply(Box::new(reply));
         request.route.complete([(request.delivery, outcome)]);
-        self.answered.push_back(id);
-        if self.answered.len() > self.max_answered {
-            self.remove(self.answered[0]);
-        }
+        self.free_memory();
+        self.answered.insert(id, request);
         true
+    }
+
+    /// Ends the answered request with the earliest deadline, if there is no memory for another.
+    fn free_memory(&mut self) {
+        let Some((_, oldest)) = self.answered.first() else {
+            self.is_out_of_memory = false;
+            return;
+        };
+        let requests = self.answered.by_id.len();
+        if requests * ANSWERED_BYTES < MAX_ANSWERED_BYTES {
+            return;
+        }
+        self.answered.remove(oldest);
+        if !std::mem::replace(&mut self.is_out_of_memory, true) {
+            warn!(
+                requests,
+                "no memory for more answered requests, the oldest get no further replies"
+            );
+        }
     }
 
     /// Waits until the requester of the oldest answered request stops reading, and removes that
@@ -242,10 +285,10 @@ impl<T> PendingReplies<T> {
     /// # Cancel safety
     /// This method is cancel safe.
     pub async fn remove_abandoned(&mut self) {
-        let Some(&oldest) = self.answered.front() else {
+        let Some((_, oldest)) = self.answered.first() else {
             return pending().await;
         };
-        if let Some(sender) = &self.requests[&oldest].later_replies {
+        if let Some(sender) = &self.answered.by_id[&oldest].later_replies {
             sender.closed().await;
         }
         self.remove(oldest);
@@ -254,12 +297,17 @@ impl<T> PendingReplies<T> {
     /// Returns when [`expire`](Self::expire) must be called next.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Instant> {
-        self.deadlines.first().map(|(deadline, _)| *deadline)
+        self.first().map(|(deadline, _)| deadline)
+    }
+
+    fn first(&self) -> Option<(Instant, RequestId)> {
+        let firsts = [self.unanswered.first(), self.answered.first()];
+        firsts.into_iter().flatten().min()
     }
 
     /// Ends the requests whose deadline has passed.
     pub fn expire(&mut self, now: Instant) {
-        while let Some(&(deadline, id)) = self.deadlines.first()
+        while let Some((deadline, id)) = self.first()
             && deadline <= now
             && let Some(request) = self.remove(id)
         {
@@ -272,8 +320,7 @@ impl<T> PendingReplies<T> {
         for (_, request) in self.iter() {
             end.report(&request.route, once(request.delivery));
         }
-        self.requests.clear();
-        self.deadlines.clear();
-        self.answered.clear();
+        self.unanswered = Requests::new();
+        self.answered = Requests::new();
     }
 }

@@ -391,7 +391,7 @@ async fn request_times_out_while_the_connection_is_always_ready() {
 #[tokio::test(start_paused = true)]
 async fn answered_request_ends_when_its_requester_stops_reading() {
     let mut rig = Rig::without_retries();
-    let mut replies = PendingReplies::with_max_answered(1);
+    let mut replies = PendingReplies::default();
     replies.insert(1, rig.request(Instant::now() + SECOND).await);
     assert!(replies.forward(1, Reply::default()));
     let requester = rig.outcomes();
@@ -403,26 +403,31 @@ async fn answered_request_ends_when_its_requester_stops_reading() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_newest_answered_requests_get_later_replies() {
+async fn later_replies_end_only_at_the_deadline_or_when_memory_runs_out() {
+    const CAPACITY: u128 = 32_768;
     let mut rig = Rig::without_retries();
-    let mut replies = PendingReplies::with_max_answered(1);
+    let mut replies = PendingReplies::default();
     let deadline = Instant::now() + SECOND;
-    for id in [1, 2] {
+    let mut requesters = Vec::new();
+    for id in 0..=CAPACITY {
         replies.insert(id, rig.request(deadline).await);
         assert!(replies.forward(id, Reply::default()));
+        requesters.extend(rig.outcomes());
     }
     assert!(replies.is_empty());
-    assert!(!replies.forward(1, Reply::default()));
-    assert!(replies.forward(2, Reply::default()));
+    for id in 0..=CAPACITY {
+        assert_eq!(replies.forward(id, Reply::default()), id > 0, "{id}");
+    }
     replies.expire(deadline);
-    let mut counts = Vec::new();
-    for outcome in rig.outcomes() {
+    assert!(!replies.has_answered());
+    let mut received = 0;
+    for outcome in requesters {
         let Outcome::Reply(first) = outcome else {
             panic!("{outcome:?}");
         };
-        counts.push(first.more.take().unwrap().count().await);
+        received += first.more.take().unwrap().count().await as u128;
     }
-    assert_eq!(counts, [0, 1]);
+    assert_eq!(received, CAPACITY);
 }
 
 #[tokio::test(start_paused = true)]

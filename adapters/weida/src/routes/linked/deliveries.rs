@@ -26,9 +26,6 @@ use crate::routes::topic::destination_topic;
 /// The most deliveries that are taken at once.
 const BATCH: usize = 256;
 
-/// The most answered requests that get later replies.
-const MAX_ANSWERED: usize = 1024;
-
 /// How long a closed sink waits for the results of messages. The route sends them again after that.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -96,7 +93,7 @@ impl Deliveries {
             destination: config.weida.clone(),
             ack_on: route.spec().sink_route().ack_on,
             buffer: BytesMut::new(),
-            replies: PendingReplies::with_max_answered(MAX_ANSWERED),
+            replies: PendingReplies::default(),
             timer: DeadlineTimer::default(),
         }
     }

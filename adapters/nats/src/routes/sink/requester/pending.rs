@@ -17,11 +17,6 @@ use crate::routes::kv::KeyChange;
 use crate::routes::reply::to_reply;
 use crate::routes::sink::inbox;
 
-/// Maximum number of answered requests that get later replies with `reply = "many"`. Between two
-/// gateways each takes one of the connection's 1024 streams.
-const MAX_ANSWERED: usize = 512;
-/// Replaces [`MAX_ANSWERED`] if `reply` is not set, because most requests then have only one reply.
-const MAX_ANSWERED_BY_DEFAULT: usize = 64;
 /// The defaults of `max_replies` and `window` for replies that are joined into one.
 const MAX_JOINED: usize = 16;
 const JOIN_WINDOW: Duration = Duration::from_secs(1);
@@ -77,12 +72,8 @@ pub(super) struct Request {
 /// The requests that were written to the connection, by the token of their reply subject.
 type Table = PendingReplies<Request>;
 
-pub(super) fn table(policy: ReplyPolicy) -> Table {
-    let max_answered = match policy {
-        ReplyPolicy::Many { .. } => MAX_ANSWERED,
-        ReplyPolicy::First | ReplyPolicy::AsAccepted => MAX_ANSWERED_BY_DEFAULT,
-    };
-    Table::with_max_answered(max_answered).on_deadline(end)
+pub(super) fn table() -> Table {
+    Table::default().on_deadline(end)
 }
 
 /// Handles a message to the inbox. A reply to a request that has ended is ignored.

@@ -29,10 +29,6 @@ use crate::error::Error;
 use crate::message::Message;
 use crate::zmtp::Frames;
 
-/// The number of most recently answered requests that may get further replies. ZeroMQ does not mark
-/// the last reply, and each of these requests may hold a stream to another gateway.
-const MAX_ANSWERED: usize = 128;
-
 /// The task of a DEALER socket.
 #[derive(Debug)]
 pub(crate) struct DealerSink {
@@ -55,7 +51,7 @@ impl DealerSink {
         Self {
             socket_context,
             sinks,
-            pending: PendingReplies::with_max_answered(MAX_ANSWERED),
+            pending: PendingReplies::default(),
         }
     }
 

@@ -32,9 +32,6 @@ use crate::bridge::socket_context::SocketContext;
 use crate::message::{Message, PeerInfo};
 use crate::zmtp::{Frames, SocketType};
 
-/// Maximum number of answered requests that may get further replies.
-const MAX_REPLY_STREAMS: usize = 512;
-
 const MALFORMED: Outcome = Outcome::Dropped(DropCause::BadPayload);
 
 /// The task of a ROUTER socket.
@@ -73,8 +70,8 @@ impl RouterSource {
             tokio::select! {
                 () = &mut stopped => break,
                 Some((reply_to, outcome)) = in_flight.next(), if !in_flight.is_empty() => {
-                    let more = self.complete_request(&reply_to, outcome);
-                    if let Some(more) = more && later.len() < MAX_REPLY_STREAMS {
+                    // The route's sink bounds the number of these streams.
+                    if let Some(more) = self.complete_request(&reply_to, outcome) {
                         let reply_to = Arc::new(reply_to);
                         later.push(more.map(move |reply| (Arc::clone(&reply_to), reply)).boxed());
                     }
