@@ -76,6 +76,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(60);
 /// The largest HTTP/1.1 response head.
 const MAX_HEAD_BYTES: usize = 128 << 10;
+/// The most header fields in that head.
+const MAX_HEADERS: usize = 1000;
 
 /// Splits an `http://` or `https://` URL into its origin, and its path with the query.
 ///
@@ -411,6 +413,12 @@ impl Pool {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
             .http1_max_buf_size(MAX_HEAD_BYTES)
+            // A server that responds has executed the request. Rejecting the response for a flaw
+            // that curl and browsers accept would make the caller repeat the request forever.
+            .http1_max_headers(MAX_HEADERS)
+            .http1_allow_spaces_after_header_name_in_responses(true)
+            .http1_allow_obsolete_multiline_headers_in_responses(true)
+            .http1_ignore_invalid_headers_in_responses(true)
             .http1_title_case_headers(options.title_case_headers)
             .http2_only(options.http2)
             .build(BoxCloneSyncService::new(connect));

@@ -184,3 +184,53 @@ async fn public_only_client_does_not_connect_to_a_name_with_a_private_address() 
     assert!(error.reason.contains("private address"), "{error}");
     assert!(listener.accept().is_err());
 }
+
+#[tokio::test]
+async fn flawed_response_is_read_unless_it_is_truncated() {
+    let folder = tempfile::tempdir().unwrap();
+    let ca = TestCa::new().unwrap();
+    let certificate = ca.server(&["127.0.0.1"]).unwrap();
+    let (chain, key) = certificate.write_to(folder.path(), "server").unwrap();
+    let section = testing::section(&format!("cert_file = {chain:?}\nkey_file = {key:?}"));
+    let config = section.parse(&mut Diagnostics::default()).unwrap();
+    let tls = ServerTls::load(&config, &[]).unwrap();
+    let trust = ClientTlsConfig {
+        ca_file: Some(ca.write_to(folder.path()).unwrap().into()),
+        ..ClientTlsConfig::default()
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    let many_headers = "Set-Cookie: a\r\n".repeat(500) + "\r\nok";
+    for (rest, is_complete) in [
+        ("Content-Length : 2\r\n\r\nok, and more", true),
+        ("Server: a\r\n b\r\nContent-Length: 2\r\n\r\nok", true),
+        ("Two Words: a\r\nContent-Length: 2\r\n\r\nok", true),
+        (&many_headers, true),
+        ("\r\nok", true),
+        ("Content-Length: 3\r\n\r\nok", false),
+        ("Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n", false),
+    ] {
+        // Dropping the stream sends no close_notify.
+        let respond = async {
+            let (socket, _) = listener.accept().await.unwrap();
+            let (mut stream, _) = tls.accept(socket).await.unwrap();
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(stream.read_u8().await.unwrap());
+            }
+            let response = format!("HTTP/1.1 200 OK\r\n{rest}");
+            stream.write_all(response.as_bytes()).await.unwrap();
+            stream.flush().await.unwrap();
+        };
+        let options = HttpOptions {
+            tls: HttpTls::Standard(trust.clone()),
+            ..HttpOptions::default()
+        };
+        let client = client(&url, options);
+        let (response, ()) = tokio::join!(client.send(request("/").map(full_body)), respond);
+        let mut body = Vec::new();
+        let read = read_body(response.expect(rest).into_body(), 1024, &mut body).await;
+        assert_eq!(read.is_ok(), is_complete, "{rest}");
+        assert_eq!(body, b"ok", "{rest}");
+    }
+}
