@@ -13,7 +13,7 @@
 //! | Wait for a condition | [`eventually`] |
 //! | Use virtual time with real sockets | [`SteppedClock`], [`skip_time`] |
 //! | Reserve a port for a server that starts late or restarts | [`free_port`], [`free_address`] |
-//! | Inject network faults | [`TcpRelay`], [`UdpRelay`] |
+//! | Inject network faults | [`TcpRelay`], [`UdpRelay`], [`SilentPort`] |
 //! | Record events for failure output | [`Transcript`] |
 //! | Send the messages of a route through a path | [`split`] |
 //! | Test an implementation of `Store` | [`store_contract`] |
@@ -39,6 +39,7 @@ pub mod process;
 pub mod raw_mqtt;
 pub mod relay;
 mod settings;
+mod silent_port;
 pub mod split;
 pub mod store_contract;
 pub mod transcript;
@@ -56,5 +57,6 @@ pub use ports::{free_address, free_port};
 pub use process::{MissingBin, Process, ProcessBuilder, Ready, Signal, SpawnError, bin};
 pub use relay::{Direction, TcpRelay, UdpRelay};
 pub use settings::{TIMEOUT, is_long};
+pub use silent_port::SilentPort;
 pub use transcript::Transcript;
 pub use wait::{block_on, eventually, eventually_some, poll_blocking, wait_for, wait_until};

@@ -4,7 +4,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use crate::config::{ClusterConfig, Config, HostPort};
@@ -56,8 +55,12 @@ async fn broker_ips(config: &Config, cluster: &ClusterConfig) -> Vec<IpAddr> {
     let named = instances.filter(|instance| *instance.name == *cluster.broker);
     let urls = named.filter_map(|instance| instance.broker());
     let hosts = urls.flat_map(|broker| &broker.url);
-    let lookup = |url: &String| Some(timeout(LOOKUP_TIMEOUT, lookup_host((host_of(url)?, 0))));
-    let found = join_all(Vec::from_iter(hosts.filter_map(lookup))).await;
+    let hosts = Vec::from_iter(hosts.filter_map(|url| host_of(url)));
+    let mut lookups = Vec::new();
+    for host in &hosts {
+        lookups.push(timeout(LOOKUP_TIMEOUT, weida_net::lookup_host(host, 0)));
+    }
+    let found = join_all(lookups).await;
     let found = found.into_iter().flatten().flatten();
     found.flatten().map(|address| address.ip()).collect()
 }

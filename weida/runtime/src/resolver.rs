@@ -6,11 +6,11 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use tokio::sync::Semaphore;
 use weida_core::{DEFAULT_PORT, Error, Result};
 
 use crate::exec::Exec;
@@ -22,7 +22,7 @@ use crate::exec::Exec;
 /// otherwise exhaust the thread pool.
 pub const MAX_OUTSTANDING_LOOKUPS: usize = 64;
 
-static LOOKUPS: LookupLimiter = LookupLimiter::new(MAX_OUTSTANDING_LOOKUPS);
+static LOOKUPS: Semaphore = Semaphore::const_new(MAX_OUTSTANDING_LOOKUPS);
 
 /// The future a [`Resolver`] returns.
 pub type Resolved<'a> = Pin<Box<dyn Future<Output = Result<Vec<SocketAddr>>> + Send + 'a>>;
@@ -81,7 +81,7 @@ impl Resolver for SystemResolver {
     ) -> Resolved<'a> {
         let port = port.unwrap_or(DEFAULT_PORT);
         let name = name.to_owned();
-        LOOKUPS.run(exec, move || {
+        run_lookup(&LOOKUPS, exec, move || {
             let found = (name.as_str(), port).to_socket_addrs()?;
             Ok(found.take(max_addresses).collect())
         })
@@ -131,63 +131,28 @@ impl PartialEq for SharedResolver {
 
 impl Eq for SharedResolver {}
 
-/// Limits the number of concurrent blocking lookups.
-struct LookupLimiter {
-    outstanding: AtomicUsize,
-    max: usize,
-}
-
-impl LookupLimiter {
-    const fn new(max: usize) -> Self {
-        Self {
-            outstanding: AtomicUsize::new(0),
-            max,
-        }
-    }
-
-    /// Runs `lookup` on a blocking thread, or fails at the limit. The permit is held until the
-    /// lookup ends, even if the caller stops waiting.
-    fn run(
-        &'static self,
-        exec: &Exec,
-        lookup: impl FnOnce() -> io::Result<Vec<SocketAddr>> + Send + 'static,
-    ) -> Resolved<'static> {
-        let running = LookupPermit::try_acquire(self).map(|permit| {
-            exec.blocking(move || {
-                let _permit = permit;
-                lookup()
-            })
-        });
-        Box::pin(async move {
-            let running = running.ok_or(Error::Full)?;
-            match running.await {
-                Some(found) => Ok(found?),
-                None => Err(Error::Runtime(
-                    "the runtime stopped during a DNS lookup".into(),
-                )),
-            }
+/// Runs `lookup` on a blocking thread, or fails if there is no permit. The permit is held until the
+/// lookup ends, even if the caller stops waiting.
+fn run_lookup(
+    permits: &'static Semaphore,
+    exec: &Exec,
+    lookup: impl FnOnce() -> io::Result<Vec<SocketAddr>> + Send + 'static,
+) -> Resolved<'static> {
+    let running = permits.try_acquire().ok().map(|permit| {
+        exec.blocking(move || {
+            let _permit = permit;
+            lookup()
         })
-    }
-}
-
-/// A permit for one lookup, released on drop.
-struct LookupPermit(&'static LookupLimiter);
-
-impl LookupPermit {
-    fn try_acquire(limiter: &'static LookupLimiter) -> Option<Self> {
-        let below_max = |count: usize| (count < limiter.max).then_some(count + 1);
-        limiter
-            .outstanding
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, below_max)
-            .ok()
-            .map(|_| Self(limiter))
-    }
-}
-
-impl Drop for LookupPermit {
-    fn drop(&mut self) {
-        self.0.outstanding.fetch_sub(1, Ordering::AcqRel);
-    }
+    });
+    Box::pin(async move {
+        let running = running.ok_or(Error::Full)?;
+        match running.await {
+            Some(found) => Ok(found?),
+            None => Err(Error::Runtime(
+                "the runtime stopped during a DNS lookup".into(),
+            )),
+        }
+    })
 }
 
 /// Settings for resolving a host to candidate addresses.
@@ -357,12 +322,12 @@ mod tests {
 
     #[tokio::test]
     async fn lookups_beyond_the_limit_fail_until_one_ends() {
-        static LIMITER: LookupLimiter = LookupLimiter::new(2);
+        static PERMITS: Semaphore = Semaphore::const_new(2);
         let (release, blocker) = mpsc::channel::<()>();
         let blocker = Arc::new(parking_lot::Mutex::new(blocker));
         let stuck = || {
             let blocker = Arc::clone(&blocker);
-            LIMITER.run(&exec(), move || {
+            run_lookup(&PERMITS, &exec(), move || {
                 let _ended: Result<(), _> = blocker.lock().recv();
                 Ok(vec![addr(1)])
             })
@@ -370,18 +335,15 @@ mod tests {
         let first = stuck();
         // Dropping the future does not stop the lookup thread.
         drop(stuck());
-        let third = LIMITER.run(&exec(), || Ok(vec![addr(3)])).await;
+        let third = run_lookup(&PERMITS, &exec(), || Ok(vec![addr(3)])).await;
         assert!(matches!(third, Err(Error::Full)));
 
         release.send(()).unwrap();
         release.send(()).unwrap();
         assert_eq!(first.await.unwrap(), [addr(1)]);
-        while LIMITER.outstanding.load(Ordering::Acquire) > 0 {
-            tokio::task::yield_now().await;
-        }
-        let fourth = LIMITER.run(&exec(), || Ok(vec![addr(4)])).await.unwrap();
-        assert_eq!(fourth, [addr(4)]);
-        assert_eq!(LOOKUPS.max, 64);
+        drop(PERMITS.acquire_many(2).await);
+        let fourth = run_lookup(&PERMITS, &exec(), || Ok(vec![addr(4)])).await;
+        assert_eq!(fourth.unwrap(), [addr(4)]);
     }
 
     #[tokio::test]

@@ -17,7 +17,7 @@ use weida_engine::config::{Alpn, BrokerConfig, Secret, Time, files};
 use weida_net::oauth::{Token, TokenSource};
 use weida_net::{
     BrokerUrl, Disconnect, DisconnectKind, ExpectedServer, Protocol, Retry, ServerPool,
-    longest_transfer, with_timeout,
+    longest_transfer, resolve, with_timeout,
 };
 
 use super::{Client, explain};
@@ -176,6 +176,8 @@ impl Broker {
     }
 
     async fn log_in(&self, url: &BrokerUrl) -> Result<Kafka, Disconnect> {
+        // The library starts a lookup for each attempt, and a silent name server lets them pile up.
+        resolve(&url.host, url.port).await?;
         let result = match (&self.config.username, &self.config.password, &self.tokens) {
             (Some(user), Some(password), _) => self.open_with_password(url, user, password).await,
             (_, _, Some(tokens)) => {

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | Parse a broker URL | [`UrlSyntax`] |
 //! | Open a TCP, TLS or WebSocket stream | [`dial_broker`], [`dial`], [`connect_tcp`], [`start_tls`] |
+//! | Look up a host name | [`resolve`], [`lookup_host`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
 //! | Keep the connections of unchanged routes in a reload | [`RouteConnections`], [`BrokerClient`] |
 //! | Send a route's messages on a connection | [`SinkDriver`] |
@@ -28,6 +29,7 @@ mod diagnosis;
 mod dial;
 mod disconnect;
 pub mod http;
+mod lookup;
 pub mod oauth;
 mod pin;
 mod pool;
@@ -54,6 +56,7 @@ pub use deadline_timer::DeadlineTimer;
 pub use diagnosis::{ExpectedServer, Protocol};
 pub use dial::{dial, dial_broker, dial_link, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
+pub use lookup::lookup_host;
 pub use pin::InvalidPin;
 pub use pool::ServerPool;
 pub use progress::Progress;
@@ -68,7 +71,7 @@ pub use start_order::{SinkStart, SourceStart, StartOrder};
 pub use stream::Stream;
 #[cfg(feature = "test-util")]
 pub use tcp::set_host;
-pub use tcp::{configure_socket, connect_tcp, extend_backlog};
+pub use tcp::{configure_socket, connect_first, connect_tcp, extend_backlog, resolve};
 pub use tls::{
     TlsError, authority_expiry, certificate_expiry, certificate_start, revocation_list_expiry,
 };

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 use tracing::debug;
 use weida_engine::remedy;
 
-use crate::{Disconnect, DisconnectKind};
+use crate::{Disconnect, DisconnectKind, lookup_host};
 
 /// The delay before the next IP address of a host is tried as well (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -41,7 +41,12 @@ pub async fn connect_tcp(host: &str, port: u16) -> Result<TcpStream, Disconnect>
     connect_first(resolve(host, port).await?).await
 }
 
-pub(crate) async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, Disconnect> {
+/// Returns the addresses of a server. See [`lookup_host`].
+///
+/// # Errors
+///
+/// Returns [`DisconnectKind::Unreachable`] if the name does not resolve.
+pub async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, Disconnect> {
     #[cfg(feature = "test-util")]
     let (host, port) = HOSTS
         .load()
@@ -49,11 +54,15 @@ pub(crate) async fn resolve(host: &str, port: u16) -> Result<Vec<SocketAddr>, Di
         .map_or((host, port), |port| ("127.0.0.1", *port));
     // Resolver errors have no `ErrorKind` of their own.
     let not_found = |error| unreachable(&io::Error::new(io::ErrorKind::NotFound, error));
-    let addresses = lookup_host((host, port)).await.map_err(not_found)?;
-    Ok(addresses.collect())
+    lookup_host(host, port).await.map_err(not_found)
 }
 
-pub(crate) async fn connect_first(addresses: Vec<SocketAddr>) -> Result<TcpStream, Disconnect> {
+/// Like [`connect_tcp`], with the `addresses` of the host.
+///
+/// # Errors
+///
+/// Returns [`DisconnectKind::Unreachable`] with the error of the last attempt.
+pub async fn connect_first(addresses: Vec<SocketAddr>) -> Result<TcpStream, Disconnect> {
     let mut addresses = addresses.into_iter().peekable();
     let mut attempts = FuturesUnordered::new();
     let mut last_error = io::Error::from(io::ErrorKind::NotFound);

@@ -2,12 +2,14 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use tokio::net::{TcpSocket, UnixStream, lookup_host};
+use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::driver::{Connection, ConnectionOutcome};
@@ -21,8 +23,14 @@ use crate::options::SocketOptions;
 
 /// Maximum number of resolved addresses to try per attempt.
 const MAX_ADDRESSES: usize = 8;
+/// The delay before the next address of a host is tried as well (RFC 8305 §5).
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// A connection that lasts this long resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
+
+/// A running DNS lookup. It blocks a thread and cannot be cancelled, so after a timeout the next
+/// attempt continues to wait for it.
+type Lookup = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
 
 /// Connects and reconnects until the endpoint is closed or fails permanently.
 pub(crate) async fn run(
@@ -33,6 +41,7 @@ pub(crate) async fn run(
 ) {
     let name = endpoint.to_string();
     let mut backoff = Backoff::new(&shared.options);
+    let mut lookup = None;
     loop {
         if is_lingering(&phase) && !shared.core.lock().has_pending(pipe) {
             break;
@@ -41,7 +50,7 @@ pub(crate) async fn run(
         shared.emit(EventKind::CONNECT_DELAYED, &name, 0, "");
         let attempt = timeout(
             shared.options.connect_timeout,
-            open(&endpoint, &shared.options),
+            open(&endpoint, &shared.options, &mut lookup),
         );
         let attempt = tokio::select! {
             biased;
@@ -124,52 +133,83 @@ pub(crate) async fn run(
     shared.core.lock().drop_pipe(pipe);
 }
 
-async fn open(endpoint: &Endpoint, options: &SocketOptions) -> io::Result<Stream> {
+async fn open(
+    endpoint: &Endpoint,
+    options: &SocketOptions,
+    lookup: &mut Option<Lookup>,
+) -> io::Result<Stream> {
     match endpoint {
-        Endpoint::Tcp(tcp) => open_tcp(tcp, options).await,
+        Endpoint::Tcp(tcp) => {
+            // Resolve before every attempt, because DNS records can change.
+            let found = lookup.get_or_insert_with(|| start_lookup(tcp)).await;
+            *lookup = None;
+            let stream = connect_first(found?, tcp.source, options).await?;
+            apply_tcp_options(&stream, options)?;
+            Ok(Transport::Tcp(stream).into())
+        }
         Endpoint::Ipc(address) => open_ipc(address).await,
         Endpoint::Inproc(_) => Err(io::ErrorKind::Unsupported.into()),
     }
 }
 
-async fn open_tcp(tcp: &TcpEndpoint, options: &SocketOptions) -> io::Result<Stream> {
+fn start_lookup(tcp: &TcpEndpoint) -> Lookup {
     let host = tcp.host.as_deref().unwrap_or("localhost");
-    // Resolve before every attempt, because DNS records can change.
-    let addresses: Vec<SocketAddr> = lookup_host((host, tcp.port))
-        .await?
-        .take(MAX_ADDRESSES)
-        .collect();
+    let found = lookup_host((host.to_owned(), tcp.port));
+    Box::pin(async { Ok(found.await?.take(MAX_ADDRESSES).collect()) })
+}
+
+/// Connects to the first of `addresses` that accepts. Attempts overlap, so an address that does not
+/// respond does not block the others.
+async fn connect_first(
+    mut addresses: Vec<SocketAddr>,
+    source: Option<SocketAddr>,
+    options: &SocketOptions,
+) -> io::Result<TcpStream> {
+    addresses.retain(|address| source.is_none_or(|source| source.is_ipv4() == address.is_ipv4()));
+    let mut addresses = addresses.into_iter();
+    let mut attempts = JoinSet::new();
     let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for address in addresses {
-        let socket = if address.is_ipv4() {
-            TcpSocket::new_v4()?
-        } else {
-            TcpSocket::new_v6()?
+    loop {
+        if let Some(address) = addresses.next() {
+            let socket = new_socket(address, source, options);
+            attempts.spawn(async move { socket?.connect(address).await });
+        }
+        let ended = tokio::select! {
+            ended = attempts.join_next() => ended,
+            () = sleep(ATTEMPT_DELAY), if addresses.len() > 0 => continue,
         };
-        #[cfg(target_os = "linux")]
-        if let Some(device) = &options.bind_to_device {
-            socket.bind_device(Some(device.as_bytes()))?;
-        }
-        if let Some(source) = tcp.source {
-            if source.is_ipv4() != address.is_ipv4() {
-                continue;
-            }
-            socket.set_reuseaddr(true)?;
-            socket.bind(source)?;
-        }
-        match socket.connect(address).await {
+        last_error = match ended.transpose()? {
             // TCP self-connect: the kernel chose the target port as the source port.
-            Ok(stream) if stream.local_addr().ok() == stream.peer_addr().ok() => {
-                last_error = io::ErrorKind::ConnectionRefused.into();
+            Some(Ok(stream)) if stream.local_addr().ok() == stream.peer_addr().ok() => {
+                io::ErrorKind::ConnectionRefused.into()
             }
-            Ok(stream) => {
-                apply_tcp_options(&stream, options)?;
-                return Ok(Transport::Tcp(stream).into());
-            }
-            Err(error) => last_error = error,
-        }
+            Some(Ok(stream)) => return Ok(stream),
+            Some(Err(error)) => error,
+            None => return Err(last_error),
+        };
     }
-    Err(last_error)
+}
+
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+fn new_socket(
+    address: SocketAddr,
+    source: Option<SocketAddr>,
+    options: &SocketOptions,
+) -> io::Result<TcpSocket> {
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+    #[cfg(target_os = "linux")]
+    if let Some(device) = &options.bind_to_device {
+        socket.bind_device(Some(device.as_bytes()))?;
+    }
+    if let Some(source) = source {
+        socket.set_reuseaddr(true)?;
+        socket.bind(source)?;
+    }
+    Ok(socket)
 }
 
 async fn open_ipc(address: &IpcAddress) -> io::Result<Stream> {
@@ -224,6 +264,17 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn silent_address_does_not_block_the_next() {
+        let silent = weida_testkit::SilentPort::open().await;
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let open = listener.local_addr().unwrap();
+        let options = SocketOptions::default();
+        let connecting = connect_first(vec![silent.address, open], None, &options);
+        let stream = timeout(weida_testkit::TIMEOUT, connecting).await.unwrap();
+        assert_eq!(stream.unwrap().peer_addr().unwrap(), open);
+    }
 
     #[test]
     fn backoff_doubles_up_to_the_maximum() {

@@ -246,19 +246,9 @@ async fn backoff_grows_when_the_server_closes_immediately() {
 #[tokio::test]
 async fn connect_times_out_and_retries() {
     let _clock = SteppedClock::start();
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let silent = socket.listen(0).unwrap();
-    let address = silent.local_addr().unwrap();
-    // Fill the accept queue, so that the kernel drops further connection attempts.
-    let mut queue = Vec::new();
+    let silent = weida_testkit::SilentPort::open().await;
+    let address = silent.address;
     let limit = Duration::from_millis(500);
-    while let Ok(queued) =
-        tokio::time::timeout(limit, tokio::net::TcpStream::connect(address)).await
-    {
-        queue.push(queued.unwrap());
-        assert!(queue.len() < 100, "the accept queue never filled");
-    }
     let context = Context::new();
     let push =
         PushSocket::with_options(&context, options_with(|o| o.connect_timeout = limit)).unwrap();
