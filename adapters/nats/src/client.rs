@@ -32,10 +32,11 @@ pub(crate) use connection::{Connection, Event};
 pub(crate) use connector::{RouteConnector, RouteHandler};
 pub(crate) use handler::{ConnectionContext, ConnectionHandler, subscribe_denied};
 pub(crate) use jetstream::{
-    ApiError, BoundConsumer, ConsumerSpec, JetStreamApi, MirrorOrigin, PubAck, StoredMessage,
-    bind_consumer, consumer_state, create_watch_consumer, get_message, is_at_stream_limit,
-    last_message, next_message, parse_pub_ack, parse_response, stated_limit, stored_key_prefix,
-    unusable_setting, watch_consumer,
+    ApiError, BoundConsumer, ConsumerSpec, JetStreamApi, MirrorOrigin, PubAck, ResumePoint,
+    Resumption, StoredMessage, bind_consumer, consumer_state, create_watch_consumer,
+    fingerprint_in_stream, get_message, is_at_stream_limit, last_message, next_message,
+    parse_pub_ack, parse_response, stated_limit, stored_key_prefix, unusable_setting,
+    watch_consumer,
 };
 pub(crate) use library::{
     ClientHandle, ConnectionEvent, IncomingMessage, LibraryConnection, OutgoingMessage, Received,

@@ -13,6 +13,7 @@
 //! - It forgets a subscription before the server has removed it. A reader unsubscribes only when no
 //!   message is in transit.
 //! - Its pings take a long download for silence. `keepalive` replaces them.
+//! - It does not get past a silent address of a host name. `target` chooses one that responds.
 //!
 //! One limitation remains: a message with a malformed header block closes the connection. Every
 //! route has its own connection, so no other route is affected.
@@ -21,9 +22,11 @@ mod handle;
 mod keepalive;
 mod message;
 mod reader;
+mod target;
 
 use std::future::ready;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,7 +39,7 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 use weida_engine::remedy;
 use weida_net::tls::broker_config;
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, WebSocketTarget};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, resolve};
 
 pub(crate) use self::handle::{ClientHandle, OutgoingMessage, Received, RequestError};
 pub(crate) use self::message::IncomingMessage;
@@ -73,11 +76,27 @@ impl Connect for LibraryConnection {
         addr: &BrokerUrl,
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<Self, Disconnect> {
+        let addresses = resolve(&addr.host, addr.port).await?;
+        Self::open_at(broker, addr, addresses, metrics).await
+    }
+
+    fn server_info(&self) -> &ServerDetails {
+        &self.server_info
+    }
+}
+
+impl LibraryConnection {
+    /// Connects to one of the `addresses` of the server at `addr`, and logs in.
+    pub(super) async fn open_at(
+        broker: &Broker,
+        addr: &BrokerUrl,
+        addresses: Vec<SocketAddr>,
+        metrics: &Arc<BrokerMetrics>,
+    ) -> Result<Self, Disconnect> {
         let (sender, notices) = mpsc::channel(NOTICE_CAPACITY);
         let options = options(broker, addr, sender, Arc::clone(metrics))?;
+        let (address, options) = Box::pin(target::choose(broker, addr, addresses, options)).await?;
         // `connect` returns after the first PONG, so the login has succeeded.
-        let query = addr.websocket.as_ref().map_or("", WebSocketTarget::query);
-        let address = format!("{addr}{query}");
         let connected = Box::pin(options.connect(address)).await;
         let client = connected.map_err(connect_error)?;
         // Replace the server pool, so that the library's single reconnect attempt fails and ends
@@ -107,12 +126,6 @@ impl Connect for LibraryConnection {
         Ok(connection)
     }
 
-    fn server_info(&self) -> &ServerDetails {
-        &self.server_info
-    }
-}
-
-impl LibraryConnection {
     /// Performs a round trip, which also shows whether we may subscribe to our inbox.
     async fn check_inbox(&mut self, metrics: &BrokerMetrics) -> Result<(), Disconnect> {
         let start = Instant::now();

@@ -1,4 +1,4 @@
-//! Tests of the reports of messages that a stream has discarded unread.
+//! Tests of the reports of messages that a stream has discarded unread, and of lost consumers.
 
 use std::sync::Arc;
 
@@ -23,6 +23,7 @@ with_both! {
     loss_of_other_subjects_is_not_reported;
     loss_of_a_filtered_backlog_is_reported;
     limit_per_subject_is_reported_unless_it_preceded_the_consumer;
+    lost_consumer_continues_at_its_first_unacknowledged_message;
 }
 
 const CONSUMER_INFO: &str = "CONSUMER.INFO.ORDERS.weida";
@@ -260,5 +261,45 @@ async fn limit_per_subject_is_reported_unless_it_preceded_the_consumer(version: 
     let (fixture, probe) = start(&server);
     assert_eq!(next(&probe).await.payload, "2");
     assert_eq!(missed(&probe), Some(1));
+    fixture.stop().await;
+}
+
+async fn lost_consumer_continues_at_its_first_unacknowledged_message(version: Version) {
+    const DELETE: &str = "CONSUMER.DELETE.ORDERS.weida";
+    let (server, client) = server_with_orders(version).await;
+    let gateway = Gateway::new("orders.>");
+    let (fixture, probe) = gateway.start_and_read(&server, &client).await;
+    wait_for_pulling(&client, true).await;
+    probe.pause(true);
+    wait_for_pulling(&client, false).await;
+    client.api(DELETE, json!({})).await;
+    client.stream_publish("orders.new", "paused").await;
+    probe.pause(false);
+    assert_eq!(next(&probe).await.payload, "paused");
+    assert_eq!(missed(&probe), None);
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+
+    probe.stall();
+    publish_three(&client).await;
+    client.wait_for_ack_pending("ORDERS", "weida", 3).await;
+    probe.pause(true);
+    stop(fixture, &client).await;
+    client.api(DELETE, json!({})).await;
+    let (fixture, probe) = gateway.start(&server);
+    for payload in ["1", "2", "3"] {
+        assert_eq!(next(&probe).await.payload, payload);
+    }
+    assert_eq!(missed(&probe), None);
+    client.wait_for_ack_pending("ORDERS", "weida", 0).await;
+    stop(fixture, &client).await;
+
+    // The stream discards messages while it has no consumer.
+    client.api(DELETE, json!({})).await;
+    publish_three(&client).await;
+    client.api("STREAM.PURGE.ORDERS", json!({})).await;
+    client.stream_publish("orders.new", "later").await;
+    let (fixture, probe) = gateway.start(&server);
+    assert_eq!(next(&probe).await.payload, "later");
+    assert!(missed(&probe).is_some());
     fixture.stop().await;
 }

@@ -309,6 +309,9 @@ impl Route {
             Source::Nats => {
                 let delete = format!("CONSUMER.DELETE.IN.{}", self.consumer().await);
                 self.jetstream(&delete, json!({})).await;
+                // The gateway knows its position, so only what exceeds the stream's limit is lost.
+                self.fixture.send().await;
+                self.fixture.send().await;
             }
             Source::Kafka(kafka) => {
                 kafka.client.call(json!(["delete_groups"])).await;

@@ -1,4 +1,4 @@
-//! Tests of the servers that a greeting announces.
+//! Tests of the choice of a server's address, and of the servers that a greeting announces.
 
 use std::io;
 
@@ -8,12 +8,13 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use weida_engine::adapter::status::BrokerStatus;
 use weida_engine::config::{Diagnostics, testing};
 use weida_engine::metrics::MetricsScope;
 use weida_net::DisconnectKind;
-use weida_testkit::TestCa;
+use weida_testkit::{SilentPort, TIMEOUT, TestCa};
 
 use super::*;
 use crate::client::{Connection, LibraryConnection};
@@ -159,4 +160,22 @@ async fn server_that_requires_tls_on_a_plain_url_is_verified() {
         log_in_with_plain_url::<LibraryConnection>().await,
     ];
     assert_eq!(results, [Err(DisconnectKind::Tls); 2]);
+}
+
+#[tokio::test]
+async fn library_passes_a_silent_address_and_verifies_the_name() {
+    let ca = TestCa::new().unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let ca_file = ca.write_to(folder.path()).unwrap();
+    let server = Server::start(&ca, "nats.test", None, false).await;
+    let mut broker = broker(&format!(
+        "url = 'tls://nats.test'\ntls.ca_file = {ca_file:?}"
+    ));
+    broker.connect_timeout = Duration::from_hours(1);
+    let silent = SilentPort::open().await;
+    let addresses = vec![silent.address, ([127, 0, 0, 1], server.port).into()];
+    let metrics = metrics();
+    let opening = LibraryConnection::open_at(&broker, &broker.urls[0], addresses, &metrics);
+    let opened = timeout(TIMEOUT, Box::pin(opening)).await.unwrap();
+    assert_eq!(opened.err().map(|error| error.to_string()), None);
 }

@@ -22,6 +22,7 @@ use weida_net::Disconnect;
 
 use super::api::{ApiError, JetStreamApi};
 use super::limits::{create_stream_within_limits, put_consumer_within_limits, stated_limit};
+use super::resume::{ResumePoint, Resumption};
 use super::stored::parse_time;
 use crate::client::server_details::ServerDetails;
 use crate::client::{RequestError, reason};
@@ -239,12 +240,14 @@ fn pause_reason(spec: &ConsumerSpec, info: &Value) -> Option<Reason> {
 /// Reports the consumer's lag and pauses to `route`. Returns when another client has made the
 /// consumer unusable, or has changed the filter of a named one. Cancel safe.
 ///
+/// Calls `on_state` with each state that it reads.
 /// If messages wait for a consumer with a filter, calls `on_backlog` with its state and then the
 /// stream's last sequence. The next call follows when it has delivered as many messages.
 pub(crate) async fn watch_consumer(
     api: JetStreamApi,
     spec: ConsumerSpec,
     route: SourceHandle,
+    mut on_state: impl FnMut(&ConsumerState),
     mut on_backlog: impl FnMut(&ConsumerState, u64),
 ) -> Disconnect {
     let is_named = spec.config.consumer.is_some();
@@ -264,6 +267,7 @@ pub(crate) async fn watch_consumer(
             continue;
         };
         let state = parse_state(&info);
+        on_state(&state);
         route.set_lag(state.undelivered.saturating_add(state.ack_pending));
         if let Some(pause) = pause_reason(&spec, &info) {
             was_paused = true;
@@ -298,12 +302,14 @@ pub(crate) async fn watch_consumer(
 
 /// Finds the consumer of a route, and creates or updates it if the route manages it.
 ///
-/// Calls `on_missing` if it had to create the consumer.
+/// A missing consumer is created at `resume_point`, if that belongs to the stream. `on_missing` is
+/// then called with the way in which it continues.
 pub(crate) async fn bind_consumer(
     api: &JetStreamApi,
     server_info: &ServerDetails,
     spec: &ConsumerSpec,
-    on_missing: impl FnOnce(),
+    resume_point: Option<ResumePoint>,
+    on_missing: impl FnOnce(Option<Resumption>),
 ) -> Result<BoundConsumer, Disconnect> {
     if spec.filters.len() > 1 && !server_info.is_at_least(2, 10) {
         // Version 2.9.10 accepts the consumer, ignores the filters, and delivers the whole stream.
@@ -325,7 +331,7 @@ pub(crate) async fn bind_consumer(
             info!(stream, consumer, "replacing consumer of other subjects");
             let endpoint = format!("CONSUMER.DELETE.{stream}.{consumer}");
             api.request(&endpoint, &json!({})).await?;
-            let created = create_consumer(api, spec, consumer, required.clone()).await?;
+            let created = create_consumer(api, spec, required.clone(), None).await?;
             (created, true)
         }
         // Workers that restored their filters in turn would each skip the other's messages.
@@ -335,9 +341,11 @@ pub(crate) async fn bind_consumer(
         }
         Ok(existing) => (existing, false),
         Err(error) if error.is(ErrorCode::CONSUMER_NOT_FOUND) && spec.config.manages_consumer() => {
-            info!(stream, consumer, "creating consumer");
-            let created = create_consumer(api, spec, consumer, required.clone()).await?;
-            on_missing();
+            let resumption = find_resumption(api, spec, resume_point).await?;
+            let start_seq = resumption.and_then(|resumption| resumption.start_seq);
+            info!(stream, consumer, start_seq, "creating consumer");
+            let created = create_consumer(api, spec, required.clone(), resumption).await?;
+            on_missing(resumption);
             (created, true)
         }
         Err(error) => return Err(error.into()),
@@ -516,15 +524,37 @@ fn nanos(time: Duration) -> Value {
     json!(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
 }
 
+async fn find_resumption(
+    api: &JetStreamApi,
+    spec: &ConsumerSpec,
+    point: Option<ResumePoint>,
+) -> Result<Option<Resumption>, ApiError> {
+    let Some(point) = point else {
+        return Ok(None);
+    };
+    let endpoint = format!("STREAM.INFO.{}", spec.stream);
+    match api.request(&endpoint, &json!({})).await {
+        Ok(info) => Ok(point.resumption(spec.fingerprint(), &info)),
+        Err(ApiError::Request(RequestError::Denied)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
 async fn create_consumer(
     api: &JetStreamApi,
     spec: &ConsumerSpec,
-    name: &str,
     mut config: Map<String, Value>,
+    resumption: Option<Resumption>,
 ) -> Result<Value, ApiError> {
-    let start = match spec.config.start {
-        Start::First => "all",
-        Start::New => "new",
+    let name = &*spec.name;
+    let start_seq = resumption.map(|resumption| resumption.start_seq);
+    let start = match (start_seq, spec.config.start) {
+        (Some(Some(seq)), _) => {
+            config.insert("opt_start_seq".to_owned(), json!(seq));
+            "by_start_sequence"
+        }
+        (Some(None), _) | (None, Start::First) => "all",
+        (None, Start::New) => "new",
     };
     config.insert("durable_name".to_owned(), json!(name));
     config.insert("deliver_policy".to_owned(), json!(start));

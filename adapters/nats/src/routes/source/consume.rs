@@ -7,6 +7,7 @@
 //! A message arrives in response to a pull request. If no pull can bring it, `session::stored` reads
 //! it from the stream. Either way, it waits in `received` while an earlier one is missing.
 
+mod floor;
 mod gap;
 mod max_deliver;
 mod position;
@@ -14,6 +15,7 @@ mod session;
 
 use std::convert::Infallible;
 
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use weida_engine::adapter::source_state::{LastSeenRow, StateRecorder};
@@ -23,14 +25,16 @@ use weida_engine::{
 };
 use weida_net::{Disconnect, DisconnectKind};
 
+use self::floor::AckFloor;
 use self::gap::GapDetector;
 use self::max_deliver::ExhaustedMessages;
+use self::position::Position;
 use self::session::ConsumerSession;
 use super::convert::{ConvertedMessage, Converter};
 use super::losses::ConnectionLosses;
 use crate::client::{
     BoundConsumer, ConnectionContext, ConnectionHandler, ConsumerSpec, IncomingMessage,
-    LibraryConnection,
+    LibraryConnection, ResumePoint, fingerprint_in_stream,
 };
 use crate::metrics::BrokerMetrics;
 use crate::state::{AckKind, AckSubject, PendingAcks};
@@ -66,8 +70,13 @@ pub(crate) struct StreamSource {
     exhausted: ExhaustedMessages,
     losses: ConnectionLosses,
     gaps: GapDetector,
-    /// Keeps the position of `gaps` across restarts.
+    floor: AckFloor,
+    /// Identifies the stream to which `floor` belongs. See [`fingerprint_in_stream`].
+    stream_fingerprint: Option<[u8; 16]>,
+    /// Keeps `floor` and the position of `gaps` across restarts.
     last_seen: LastSeenRow,
+    /// The position of an earlier run, until the stream is identified.
+    stored: Option<Position>,
 }
 
 impl StreamSource {
@@ -100,22 +109,54 @@ impl StreamSource {
             was_reset: false,
             exhausted: ExhaustedMessages::default(),
             losses: ConnectionLosses::default(),
+            floor: AckFloor::default(),
+            stream_fingerprint: None,
             last_seen,
+            stored: None,
         }
     }
 
-    async fn restore_position(&mut self) {
-        if self.gaps.position().is_none()
-            && let Some(position) = self.last_seen.load().await
-        {
-            self.gaps.restore(position);
+    async fn load_position(&mut self) {
+        if self.gaps.position().is_some() {
+            return;
         }
+        self.stored = self.last_seen.load().await;
+        if let Some(point) = self.stored.as_ref().and_then(Position::resume_point) {
+            self.stream_fingerprint = Some(point.fingerprint);
+            self.floor = AckFloor::before(point.next_seq);
+        }
+    }
+
+    /// Records which stream the source reads, given the response to `STREAM.INFO` or `Null`, and
+    /// continues at the stored position.
+    fn identify_stream(&mut self, info: &Value) {
+        let consumer = self.spec.fingerprint();
+        let in_stream = fingerprint_in_stream(consumer, info);
+        if let Some(mut stored) = self.stored.take() {
+            if Some(stored.fingerprint) == in_stream {
+                stored.fingerprint = consumer;
+            }
+            self.gaps.restore(stored);
+            self.stream_fingerprint = None;
+        }
+        self.stream_fingerprint = in_stream.or(self.stream_fingerprint);
+    }
+
+    fn resume_point(&self) -> Option<ResumePoint> {
+        Some(ResumePoint {
+            fingerprint: self.stream_fingerprint?,
+            next_seq: self.floor.next_seq(),
+        })
     }
 
     async fn save_position(&mut self) {
-        if let Some(position) = self.gaps.position() {
-            self.last_seen.save(position).await;
+        let Some(mut position) = self.gaps.position().copied() else {
+            return;
+        };
+        if let Some(point) = self.resume_point() {
+            position = position.with_resume_point(point);
         }
+        self.last_seen.save(&position).await;
     }
 
     /// Offers redelivered messages to the route before their recovery has ended, if they exceed
@@ -170,6 +211,8 @@ impl StreamSource {
             self.source = self.source.fork();
             self.pending = PendingAcks::default();
         }
+        self.floor
+            .on_delivery(ack_subject.stream_seq, ack_subject.consumer_seq);
         let is_new = self.pending.insert(ack_subject.clone());
         if is_new {
             let mut converted =
@@ -203,6 +246,9 @@ impl StreamSource {
 
     fn apply_route_acks(&mut self) {
         for ack in self.acks.drain(..) {
+            if ack.action != AckAction::Requeue {
+                self.floor.on_acknowledged(ack.tag);
+            }
             match ack.action {
                 AckAction::Acknowledge => self.pending.acknowledge(ack.tag, AckKind::Ack),
                 AckAction::Reject => self.pending.acknowledge(ack.tag, AckKind::Term),
@@ -251,7 +297,7 @@ impl ConnectionHandler for StreamSource {
         mut connection: LibraryConnection,
         context: &ConnectionContext,
     ) -> Disconnect {
-        self.restore_position().await;
+        self.load_position().await;
         let disconnect = match ConsumerSession::open(self, &mut connection, context).await {
             Ok(session) => crate::routes::into_disconnect(session.run().await),
             Err(disconnect) => disconnect,

@@ -3,12 +3,15 @@
 //!
 //! An outdated position raises no false alarm, as after a crash or while other clients read the
 //! consumer: each delivery since then has raised the consumer sequence, and counts as a message
-//! that was not lost. The position therefore need not be written while messages flow.
+//! that was not lost. The position therefore need not be written for each message.
+//!
+//! The stored position also has the [`ResumePoint`], at which a lost consumer continues.
 
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use crate::client::ResumePoint;
 use crate::state::ConsumerState;
 
 /// How much the creation time of one consumer can differ after a restart of an old server.
@@ -76,6 +79,27 @@ impl Position {
             backlog: None,
             returned: None,
         }
+    }
+
+    /// Returns the position to store. It has the fingerprint of `point`, and its returned messages,
+    /// even if there are none, start no later than that.
+    pub(super) fn with_resume_point(mut self, point: ResumePoint) -> Self {
+        self.fingerprint = point.fingerprint;
+        let returned = self.returned.get_or_insert(Messages {
+            count: 0,
+            first_seq: point.next_seq,
+        });
+        returned.first_seq = returned.first_seq.min(point.next_seq);
+        self
+    }
+
+    /// Returns the point that was stored by [`with_resume_point`](Self::with_resume_point). That of
+    /// any other position matches no stream.
+    pub(super) fn resume_point(&self) -> Option<ResumePoint> {
+        Some(ResumePoint {
+            fingerprint: self.fingerprint,
+            next_seq: self.returned?.first_seq,
+        })
     }
 
     /// Returns whether `state` is that of the same consumer, at the same or a later time.

@@ -21,13 +21,14 @@ use tracing::{debug, info, warn};
 use weida_engine::{ConnectionState, SourceKind};
 use weida_net::{DeadlineTimer, Disconnect};
 
+use super::floor::AckFloor;
 use super::gap::Jump;
 use super::position::Backlog;
 use super::{StreamSource, max_deliver};
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionContext, IncomingMessage, JetStreamApi,
-    LibraryConnection, OutgoingMessage, SubscriptionReader, bind_consumer, consumer_state, reason,
-    watch_consumer,
+    LibraryConnection, OutgoingMessage, Resumption, SubscriptionReader, bind_consumer,
+    consumer_state, reason, watch_consumer,
 };
 use crate::codec::Subject;
 use crate::routes::source::fetcher::{Fetcher, on_status, room};
@@ -127,20 +128,26 @@ impl<'a> ConsumerSession<'a> {
         let server_info = connection.server_info.clone();
         let api = JetStreamApi::new(client.clone(), &consumer.api_prefix);
         let mut was_missing = false;
-        let bound = context
-            .drive(
-                connection,
-                bind_consumer(&api, &server_info, &consumer.spec, || was_missing = true),
-            )
-            .await??;
+        let mut resumption = None;
+        let on_missing = |found| {
+            was_missing = true;
+            resumption = found;
+        };
+        let point = consumer.resume_point();
+        let binding = bind_consumer(&api, &server_info, &consumer.spec, point, on_missing);
+        let bound = context.drive(connection, binding).await??;
         let is_recorded = consumer
             .spec
             .state()
             .is_some_and(|state| consumer.recorder.contains(&state));
-        if was_missing && (consumer.spec.was_bound || is_recorded) {
+        let may_have_gap = match resumption {
+            Some(Resumption { is_complete, .. }) => !is_complete,
+            None => was_missing && (consumer.spec.was_bound || is_recorded),
+        };
+        if may_have_gap {
             let BoundConsumer { stream, name, .. } = &bound;
             let reason =
-                format!("consumer {name} of stream {stream} was gone, and with it the position");
+                format!("consumer {name} of stream {stream} was gone, and messages may be missing");
             consumer.source.report_gap(None, reason);
         }
         consumer.spec.was_bound = true;
@@ -168,6 +175,7 @@ impl<'a> ConsumerSession<'a> {
         let state = context
             .drive(connection, consumer_state(&api, &bound))
             .await??;
+        consumer.floor = AckFloor::of(&state);
         consumer
             .exhausted
             .on_connect(&state, &bound, consumer.is_at_most_once);
@@ -199,11 +207,15 @@ impl<'a> ConsumerSession<'a> {
         let mut progress = interval(self.bound.ack_wait / 3);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = pin!(self.context.stop.cancelled());
+        let (on_state, mut states) = watch::channel(ConsumerState::default());
         let (on_backlog, mut backlogs) = watch::channel(None);
         let filter_change = watch_consumer(
             self.api.clone(),
             self.consumer.spec.clone(),
             self.consumer.source.fork(),
+            move |state| {
+                on_state.send_replace(*state);
+            },
             move |state, last_seq| {
                 on_backlog.send_replace(Some(Backlog::new(state, last_seq)));
             },
@@ -242,6 +254,11 @@ impl<'a> ConsumerSession<'a> {
                 // During a drain, the change can come from this route's next configuration.
                 disconnect = &mut filter_change, if self.drain_until.is_none() => {
                     return Err(disconnect);
+                }
+                Ok(()) = states.changed() => {
+                    let state = *states.borrow_and_update();
+                    consumer.floor.on_state(&state);
+                    consumer.save_position().await;
                 }
                 Ok(()) = backlogs.changed() => {
                     let backlog = *backlogs.borrow_and_update();
@@ -303,6 +320,7 @@ impl<'a> ConsumerSession<'a> {
             }
             for seq in unfinished {
                 if consumer.is_at_most_once {
+                    consumer.floor.on_acknowledged(seq);
                     consumer.pending.acknowledge(seq, AckKind::Ack)
                 } else {
                     consumer.pending.mark_returned(seq)
@@ -512,6 +530,8 @@ impl<'a> ConsumerSession<'a> {
         };
         self.consumer.enforces_ttl = info["config"]["allow_msg_ttl"] == true;
         let state = self.state().await?;
+        self.consumer.identify_stream(&info);
+        self.consumer.floor = AckFloor::of(&state);
         if let Some(jump) = self.consumer.gaps.on_start(&state, &info) {
             self.report_gap(&jump, &info);
         }
