@@ -1,5 +1,9 @@
 //! An idempotent producer, and the meaning of its errors.
 
+mod confirmed;
+#[cfg(test)]
+mod tests;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,10 +13,12 @@ use krafka::__private::metadata::ClusterMetadata;
 use krafka::error::ErrorCode;
 use krafka::producer::murmur2;
 use krafka::{CloseOptions, KrafkaError, Record};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use weida_engine::{DropCause, Outcome, Reason, Refusal};
 use weida_net::Disconnect;
 
+use self::confirmed::ConfirmedOffsets;
 use super::{Broker, Client, REFRESH_INTERVAL, explain};
 use crate::config::Compression;
 
@@ -46,6 +52,7 @@ pub(crate) enum Requests {
 pub(crate) struct Producer {
     inner: krafka::producer::Producer,
     metadata: Arc<ClusterMetadata>,
+    confirmed: Arc<Mutex<ConfirmedOffsets>>,
 }
 
 impl Producer {
@@ -80,7 +87,17 @@ impl Producer {
             disconnect = client.watch() => return Err(disconnect),
         };
         let metadata = Arc::clone(kafka_metadata(&client.kafka));
-        Ok(Self { inner, metadata })
+        Ok(Self {
+            inner,
+            metadata,
+            confirmed: Arc::default(),
+        })
+    }
+
+    /// Returns whether a broker has mistaken a batch of this producer for an earlier one. Their
+    /// sequence numbers then disagree, so it must be replaced.
+    pub(crate) fn is_out_of_step(&self) -> bool {
+        self.confirmed.lock().has_repeated
     }
 
     /// Queues the records of one batch. The returned future has the index and the error of each record
@@ -89,16 +106,20 @@ impl Producer {
         &self,
         records: Vec<Record>,
     ) -> Result<impl Future<Output = Vec<(usize, KrafkaError)>> + use<>, KrafkaError> {
+        let topic = records.first().map(|record| &record.topic);
+        let topic = topic.and_then(|name| self.metadata.topic_arc(name));
+        let topic_id = topic.map_or([0; 16], |topic| topic.topic_id);
+        let confirmed = Arc::clone(&self.confirmed);
         let mut confirmations = Vec::with_capacity(records.len());
         for record in records {
             confirmations.push(self.inner.enqueue(record).await?);
         }
         Ok(async move {
-            let mut errors = Vec::new();
-            for (index, confirmation) in confirmations.into_iter().enumerate() {
-                errors.extend(confirmation.await.err().map(|error| (index, error)));
+            let mut results = Vec::with_capacity(confirmations.len());
+            for confirmation in confirmations {
+                results.push(confirmation.await);
             }
-            errors
+            confirmed.lock().check(topic_id, results)
         })
     }
 

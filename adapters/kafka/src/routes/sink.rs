@@ -52,6 +52,11 @@ struct Producers {
 }
 
 impl Producers {
+    fn is_out_of_step(&self) -> bool {
+        let mut large = self.large.iter();
+        self.usual.is_out_of_step() || large.any(|(producer, _)| producer.is_out_of_step())
+    }
+
     async fn close(self) {
         self.usual.close().await;
         if let Some((producer, _client)) = self.large {
@@ -197,17 +202,18 @@ impl Sink {
                 let request = partitions.inspection(is_due, self.fixed_topic.as_ref());
                 inspection = inspect(client, request).boxed().fuse();
             }
-            if partitions.is_compression_refused {
-                // A producer cannot change its compression, and must finish its batches first.
+            if partitions.is_compression_refused || producers.is_out_of_step() {
+                // Only the same producer can retry its batches without duplicates.
                 if partitions.has_batches() {
                     continue;
                 }
-                info!("broker refuses compressed batches; writing them uncompressed");
-                self.compression = Some(Compression::None);
-                partitions.has_default_compression = false;
-                partitions.is_compression_refused = false;
-                let plain = Box::pin(self.open(client, link)).await?;
-                std::mem::replace(producers, plain).close().await;
+                if std::mem::take(&mut partitions.is_compression_refused) {
+                    info!("broker refuses compressed batches; writing them uncompressed");
+                    self.compression = Some(Compression::None);
+                    partitions.has_default_compression = false;
+                }
+                let next = Box::pin(self.open(client, link)).await?;
+                std::mem::replace(producers, next).close().await;
             }
             batches.extend(self.send(producers, partitions, link).await?);
             if let Some(disconnect) = driver.drained()

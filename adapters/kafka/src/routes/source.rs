@@ -9,6 +9,7 @@
 //! The member sends heartbeats no matter how slow the route is. A second client fetches the records.
 
 mod assignment;
+mod last_offsets;
 mod partitions;
 mod topic_ids;
 
@@ -27,6 +28,7 @@ use weida_engine::metrics::{Counter, MetricsScope};
 use weida_net::{Disconnect, DisconnectKind, OpenConnection};
 
 use self::assignment::Assignment;
+use self::last_offsets::LastOffsets;
 use self::topic_ids::TopicIds;
 use super::ReportedState;
 use crate::client::fetcher::FetchClients;
@@ -57,6 +59,7 @@ pub(crate) struct Source {
     max_batch_bytes: usize,
     recorder: StateRecorder,
     topic_ids: TopicIds,
+    last_offsets: LastOffsets,
     state: ReportedState,
     /// The error that has ended the last attempt to join, if only this route was affected.
     last_failure: Option<Disconnect>,
@@ -107,6 +110,7 @@ impl Source {
             max_batch_bytes: route.max_message_bytes.max(DEFAULT_BATCH_LIMIT),
             recorder: StateRecorder::new(cx, route, &broker.name, &broker.urls),
             topic_ids,
+            last_offsets: LastOffsets::default(),
             state: ReportedState::new(target),
             last_failure: None,
             assignments: metrics.counter(&ASSIGNMENTS),

@@ -62,7 +62,14 @@ impl<'a, 's> Assignment<'a, 's> {
         partitions: Vec<i32>,
     ) -> Result<Self, Disconnect> {
         let positions = group::positions(session.client, session.group, topics, &partitions).await;
-        let mut offsets = Offsets::new(positions.map_err(|error| explain(&error))?);
+        let mut positions = positions.map_err(|error| explain(&error))?;
+        let last_offsets = &mut source.last_offsets;
+        last_offsets.retain(topics.iter().map(|topic| topic.topic_id));
+        for (number, offset) in &mut positions {
+            let (topic, partition) = topics.locate(*number);
+            *offset = last_offsets.position(topic.topic_id, partition, *offset);
+        }
+        let mut offsets = Offsets::new(positions);
         offsets.has_topic_id = topics.have_ids();
         Ok(Self {
             partitions: Partitions::new(offsets, source.config.restore_topic),
@@ -273,10 +280,15 @@ impl<'a, 's> Assignment<'a, 's> {
     }
 
     /// Commits the offsets that are safe now, and returns them.
-    fn commit(&self) -> Commit<'a> {
+    fn commit(&mut self) -> Commit<'a> {
         let member = self.member;
         let mut offsets = self.partitions.offsets.uncommitted();
         offsets.retain(|(number, _)| self.is_current(*number));
+        for (number, offset) in &offsets {
+            let (topic, partition) = self.topics.locate(*number);
+            let last_offsets = &mut self.source.last_offsets;
+            last_offsets.record(topic.topic_id, partition, *offset);
+        }
         Box::pin(async move {
             member.commit(&offsets).await?;
             Ok(offsets)
