@@ -8,15 +8,21 @@
 //!
 //! Routes with the same shared filter stay together, or the broker would divide its messages.
 //!
+//! A session with shared filters expires soon, so they stay apart from the routes that keep a
+//! backlog under other filters.
+//!
 //! | Sessions | Client ID | Routes |
 //! | --- | --- | --- |
 //! | the *main* one | `ID` | all sinks, and sources |
 //! | *added* ones | `ID-session-2`, `ID-session-3`, ... | sources that fit no other session |
 //!
 //! The broker holds a route's backlog in its session, so a route is placed only once. It then
-//! stays as long as its ID does, whatever happens to its other keys. The exception is a route that
-//! reads what a sink publishes, once only the sink's connection can recognize these echoes: it
-//! moves to the main session. MQTT 5 is assumed until the broker accepts an older version.
+//! stays as long as its ID does, whatever happens to its other keys. There are two exceptions:
+//!
+//! - A route that reads what a sink publishes moves to the main session, once only the sink's
+//!   connection can recognize these echoes. MQTT 5 is assumed until the broker accepts an older
+//!   version.
+//! - A shared route leaves a session in which another route keeps a backlog.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -77,6 +83,32 @@ impl SessionReaders {
     const fn add(&mut self, source: &BrokerSource) {
         self.spilling |= source.spills;
         self.other |= !source.spills;
+    }
+}
+
+/// How long a route needs the broker to keep its session while the gateway is disconnected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Retention {
+    /// Briefly, because a broker may keep assigning messages to an absent member of a group.
+    Shared,
+    /// Without a limit.
+    Lasting,
+}
+
+impl Retention {
+    /// Returns `None` for a route that keeps no backlog.
+    pub(super) fn of(source: &BrokerSource) -> Option<Self> {
+        if source.filters.iter().any(TopicFilter::is_shared) {
+            return Some(Self::Shared);
+        }
+        source.route.is_at_least_once(true).then_some(Self::Lasting)
+    }
+
+    const fn opposite(self) -> Self {
+        match self {
+            Self::Shared => Self::Lasting,
+            Self::Lasting => Self::Shared,
+        }
     }
 }
 
@@ -282,27 +314,47 @@ impl SessionAssignment {
             }) {
                 *owner = Some(MAIN_SESSION);
             }
-            if let Some(session) = *owner {
-                readers[session].add(source);
-                for filter in &source.filters {
-                    placed.insert(filter, session);
-                }
-            }
         }
         let mqtt = config.broker.mqtt();
         // MQTT 3.1 limits client IDs to 23 bytes.
         let may_isolate =
             self.allows_added && mqtt.client_id.is_none() && mqtt.version != VersionChoice::V31;
-        let mut unplaced: Vec<_> = (0..sources.len())
-            .filter(|index| owners[*index].is_none())
-            .collect();
+        let mut retentions = HashSet::new();
+        // The shared routes come last, because they give way to the others.
+        let is_shared = |index: &usize| Retention::of(&sources[*index]) == Some(Retention::Shared);
+        let mut order = Vec::from_iter(0..sources.len());
+        order.sort_by_key(is_shared);
+        for &index in &order {
+            let source = &sources[index];
+            let Some(session) = owners[index] else {
+                continue;
+            };
+            let is_misplaced =
+                is_shared(&index) && retentions.contains(&(session, Some(Retention::Lasting)));
+            if is_misplaced && may_isolate && !self.needs_sink_session(source) {
+                owners[index] = None;
+                continue;
+            }
+            readers[session].add(source);
+            retentions.insert((session, Retention::of(source)));
+            for filter in &source.filters {
+                placed.insert(filter, session);
+            }
+        }
+        let mut unplaced = order;
+        unplaced.retain(|index| owners[*index].is_none());
         unplaced.sort_by_key(|index| sources[*index].spills);
         for index in unplaced {
             let source = &sources[index];
             // A message can match two different subscriptions there.
             let overlapping = (source.filters.iter())
                 .flat_map(|filter| placed.overlapping(filter, |other| other != filter));
-            let overlapping = Vec::from_iter(overlapping);
+            let mut avoided = Vec::from_iter(overlapping);
+            if let Some(retention) = Retention::of(source) {
+                let is_opposite =
+                    |session: &usize| retentions.contains(&(*session, Some(retention.opposite())));
+                avoided.extend((0..readers.len()).filter(is_opposite));
+            }
             let usable = if self.allows_added { readers.len() } else { 1 };
             let find = |wanted: SessionReaders, avoided: &[usize]| {
                 (0..usable)
@@ -317,8 +369,8 @@ impl SessionAssignment {
                 Some(session)
             } else if source.spills {
                 empty
-            } else if readers[MAIN_SESSION].spilling || overlapping.contains(&MAIN_SESSION) {
-                find(kind, &overlapping).or(empty)
+            } else if readers[MAIN_SESSION].spilling || avoided.contains(&MAIN_SESSION) {
+                find(kind, &avoided).or(empty)
             } else {
                 Some(MAIN_SESSION)
             };
@@ -332,6 +384,7 @@ impl SessionAssignment {
                 None => alike.unwrap_or(MAIN_SESSION),
             };
             readers[session].add(source);
+            retentions.insert((session, Retention::of(source)));
             for filter in &source.filters {
                 placed.insert(filter, session);
             }

@@ -34,7 +34,7 @@ use super::session::ClientSession;
 use super::trial::{FirstSession, Trial, TrialResult, TrialState};
 use crate::broker::io::close;
 use crate::broker::store::{BrokerRows, StoredSession};
-use crate::codec::{ClientId, ReasonCode, TopicFilter, Utf8Bytes};
+use crate::codec::{ClientId, ReasonCode, Utf8Bytes};
 use crate::config::client::URLS;
 use crate::routes::client::DENIAL_CLOSE_TIME;
 
@@ -50,10 +50,6 @@ const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
 
 /// A session with this Session Expiry Interval does not expire. [MQTT5 3.1.2.11.2]
 const NO_EXPIRY_SECS: u32 = u32::MAX;
-/// A broker may keep assigning messages to an absent member of a shared subscription.
-const SHARED_SESSION_EXPIRY: Duration = Duration::from_hours(1);
-/// A broker also queues requests, and does not tell their age.
-const REQUEST_SESSION_EXPIRY: Duration = Duration::from_secs(300);
 
 const RELOAD_REASON: &str = "the configuration has changed";
 
@@ -65,8 +61,8 @@ pub(super) struct BrokerConnection<D> {
     pub(super) client_id: ClientId,
     /// Whether a route needs more than QoS 0, so that unfinished exchanges outlast a connection.
     pub(super) has_persistent_routes: bool,
-    /// Whether the session persists only for the one-way messages of request routes.
-    is_short_lived: bool,
+    /// See [`Update::default_expiry`].
+    default_expiry: Option<Duration>,
     /// The rows of the session, if there is a store.
     rows: Option<BrokerRows>,
     /// The content of these rows, until the session becomes persistent.
@@ -136,7 +132,7 @@ impl<D: Dial> BrokerConnection<D> {
             session,
             client_id: setup.client_id,
             has_persistent_routes: false,
-            is_short_lived: update.is_short_lived,
+            default_expiry: update.default_expiry,
             rows: setup.rows,
             is_new: stored.is_none(),
             stored,
@@ -213,12 +209,9 @@ impl<D: Dial> BrokerConnection<D> {
 
     /// Returns how long the broker should keep a persistent session.
     fn expiry_secs(&self) -> u32 {
-        let mut filters = self.session.subscriptions.filters();
-        let expiry = match self.session.broker.mqtt().session_expiry {
-            Some(time) => time.get(),
-            None if self.is_short_lived => REQUEST_SESSION_EXPIRY,
-            None if filters.any(TopicFilter::is_shared) => SHARED_SESSION_EXPIRY,
-            None => return NO_EXPIRY_SECS,
+        let configured = self.session.broker.mqtt().session_expiry;
+        let Some(expiry) = configured.map(|time| time.get()).or(self.default_expiry) else {
+            return NO_EXPIRY_SECS;
         };
         u32::try_from(expiry.as_secs()).unwrap_or(u32::MAX)
     }
@@ -543,12 +536,12 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
         let progress = D::progress(&accepted.stream);
         let has_persistent_routes = self.has_persistent_routes;
-        let is_short_lived = self.is_short_lived;
+        let default_expiry = self.default_expiry;
         let max_read_bytes = self.session.endpoints.sources.max_read_bytes();
         // The session's expiry and the limit of a packet are set when connecting.
         let keeps_connect = |update: &Update| {
             (has_persistent_routes || !update.has_persistent_routes)
-                && update.is_short_lived == is_short_lived
+                && update.default_expiry == default_expiry
                 && update.endpoints.sources.max_read_bytes() <= max_read_bytes
         };
         let mut driver = BrokerDriver::new(
@@ -658,7 +651,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             if update.has_persistent_routes {
                 self.persist();
             }
-            self.is_short_lived = update.is_short_lived;
+            self.default_expiry = update.default_expiry;
             self.session.handover = update.handover;
             let broker = update.broker;
             let previous = &self.session.broker;

@@ -13,7 +13,7 @@ use weida_engine::adapter::ComponentError;
 use weida_engine::adapter::source_state::{SourceState, SourceStates, StateRecorder};
 use weida_engine::{BoxFuture, ComponentContext, RouteId};
 
-use super::assignment::{MAIN_SESSION, SessionAssignment};
+use super::assignment::{MAIN_SESSION, Retention, SessionAssignment};
 use super::subscriptions::Subscriptions;
 use super::trial::FirstSession;
 use crate::broker::store::BrokerRows;
@@ -22,6 +22,11 @@ use crate::config::client::{Broker, BrokerSource, ClientConfig};
 use crate::metrics::client::BrokerMetrics;
 use crate::routes::client::BrokerEndpoints;
 
+/// A broker may keep assigning messages to an absent member of a shared subscription.
+const SHARED_SESSION_EXPIRY: Duration = Duration::from_hours(1);
+/// A broker also queues requests, and does not tell their age.
+const REQUEST_SESSION_EXPIRY: Duration = Duration::from_secs(300);
+
 /// The next configuration of a connection.
 pub(super) struct Update {
     pub(super) broker: Arc<Broker>,
@@ -29,8 +34,8 @@ pub(super) struct Update {
     pub(super) endpoints: BrokerEndpoints,
     /// Whether a route needs a persistent session.
     pub(super) has_persistent_routes: bool,
-    /// Whether the session persists only for the one-way messages of request routes.
-    pub(super) is_short_lived: bool,
+    /// How long the broker should keep the session by default, or `None` for no limit.
+    pub(super) default_expiry: Option<Duration>,
     /// Whether a session that is in the store may hold a backlog, for a route that was removed or
     /// is assigned to another session.
     pub(super) may_have_backlog: bool,
@@ -79,11 +84,23 @@ impl Update {
             let may_have_backlog = routes.sources.is_empty()
                 || (routes.other_sources.iter()).any(|other| is_reliable(&other.config));
             let keeps_all = |source: &BrokerSource| source.route.is_at_least_once(false);
+            // The session persists only for the one-way messages of request routes.
             let is_short_lived = routes.sources.iter().any(is_reliable)
                 && !routes.sources.iter().any(keeps_all)
                 && !(routes.other_sources.iter()).any(|other| keeps_all(&other.config))
                 && (routes.sinks.iter())
                     .all(|sink| sink.route.is_request || sink.to.qos.get() == 0);
+            let needs = |retention| {
+                let mut sources = routes.sources.iter();
+                sources.any(|source| Retention::of(source) == Some(retention))
+            };
+            let default_expiry = if is_short_lived {
+                Some(REQUEST_SESSION_EXPIRY)
+            } else if needs(Retention::Shared) && !needs(Retention::Lasting) {
+                Some(SHARED_SESSION_EXPIRY)
+            } else {
+                None
+            };
             routes.unchanged = Arc::clone(&unchanged);
             let (endpoints, subscriptions) =
                 BrokerEndpoints::new(cx, &broker, metrics, number, routes)?;
@@ -92,7 +109,7 @@ impl Update {
                 subscriptions: Subscriptions::new(subscriptions),
                 endpoints,
                 has_persistent_routes,
-                is_short_lived,
+                default_expiry,
                 may_have_backlog,
                 handover,
             });

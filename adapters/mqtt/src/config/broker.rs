@@ -29,14 +29,13 @@ pub struct BrokerOptions {
 pub struct BrokerMqtt {
     /// The client ID, which identifies the session at the broker. The default is the ID of the
     /// stored session with this broker, or else `weida-` and the gateway's ID. If it is set, a
-    /// route that spills does not get a session of its own.
+    /// route that spills or is `shared` does not get a session of its own.
     pub client_id: Option<String>,
     /// The protocol version.
     pub version: VersionChoice,
     /// How long the broker keeps messages while the gateway is disconnected. By default there is no
-    /// limit, but it is 1 hour for a session with a `shared` subscription, and 5 minutes if only
-    /// request routes that are not `idempotent` need the session. The broker may allow less. MQTT 5
-    /// only.
+    /// limit, but it is 1 hour if only `shared` routes read the session, and 5 minutes if only
+    /// request routes that are not `idempotent` need it. The broker may allow less. MQTT 5 only.
     pub session_expiry: Option<Time<SECOND, YEAR>>,
     /// Discards the session at every connect, which makes routes from the broker at-most-once.
     pub clean_start: bool,

@@ -84,10 +84,25 @@ fn new_route_shares_no_session_with_an_overlapping_filter() {
         // Equal filters are one subscription.
         ("p:a/# q:a/#", "p q"),
         // Two sessions would each get a part of a shared subscription's messages.
-        ("p:b/# q:$share/g/a r:$share/g/a,$share/g/b/1", "p q r"),
+        ("p:b/# q:$share/g/a r:$share/g/a,$share/g/b/1", "p|q r"),
         ("p:$share/g/a q:$share/g/a!", "p q"),
     ] {
         assert_eq!(assign(&default_broker(), &[routes]), expected);
+    }
+}
+
+#[test]
+fn shared_route_is_apart_from_routes_that_keep_a_backlog() {
+    let rows: [(&[&str], _); 6] = [
+        (&["s:$share/g/a t:$share/h/b"], "s t"),
+        (&["s:$share/g/a p:b t:$share/h/c q:d"], "p q|s t"),
+        (&["s:$share/g/a p:b?"], "s p"),
+        (&["s:$share/g/a", "s:$share/g/a p:b"], "s|p"),
+        (&["s:a p:b", "s:$share/g/a p:b"], "p|s"),
+        (&["s:$share/g/a", "s:$share/g/a p:b="], "p|s"),
+    ];
+    for (steps, expected) in rows {
+        assert_eq!(assign(&default_broker(), steps), expected, "{steps:?}");
     }
 }
 
@@ -319,6 +334,34 @@ async fn filter_that_changes_sessions_keeps_its_backlog_and_is_never_unsubscribe
         confirm_unsubscribe(&mut second).await;
         fixture.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shared_route_leaves_a_mixed_session_and_neither_route_loses_its_backlog() {
+    const SHARED: &str = "$share/g/a";
+    let expiry = |peer: &ScriptedBroker| {
+        let connect = peer.connect.as_ref().unwrap();
+        connect.properties.session_expiry_secs
+    };
+    // Both routes need the session of the sinks, so they share it.
+    let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
+    let (mut fixture, _probes) = start(&store, "s:$share/g/a= p:b=").await;
+    let mut mixed = fixture.accept_connection(false).await;
+    assert_eq!(subscribed(&mut mixed).await.len(), 2);
+    assert_eq!(expiry(&mixed), Some(u32::MAX));
+    fixture.kill().await;
+
+    let (mut fixture, probes) = start(&store, "s:$share/g/a p:b").await;
+    let [mut first, mut second] = accept_both(&mut fixture, true).await;
+    assert_eq!(expiry(&first), Some(u32::MAX));
+    assert_eq!(expiry(&second), Some(3600));
+    deliver(&mut first, SHARED, "a").await;
+    deliver(&mut first, "b", "b").await;
+    assert_eq!(subscribed(&mut second).await, [SHARED]);
+    confirm_unsubscribe(&mut first).await;
+    deliver(&mut first, SHARED, "a").await;
+    assert_eq!([probes[0].seen(), probes[1].seen()], [2, 1]);
+    fixture.kill().await;
 }
 
 #[tokio::test(start_paused = true)]
