@@ -313,6 +313,35 @@ fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
     assert!(!mesh.is_filtered("bn", "answer", &at_b));
 }
 
+/// Core NATS messages are kept on their way to RabbitMQ, but not on their way to MQTT.
+#[test]
+fn mesh_of_bridges_delivers_one_copy_whatever_is_kept_on_the_way() {
+    let nats = "broker = 'nats', subject = '>', allow_system = true";
+    let exchange = "broker = 'rabbit', exchange = 'x'";
+    let keys = "broker = 'rabbit', exchange = 'x', topic = '#'";
+    let mesh = RouteSet::new(&[
+        ["na", nats, "broker = 'a'", ""],
+        ["nr", nats, exchange, ""],
+        ["ra", keys, "broker = 'a'", ""],
+        ["ar", A_TO_B[1], exchange, ""],
+    ]);
+    let read_at: ReadAt = (keys, "x", &[("amqp.exchange", "x")]);
+    let outcome = mesh.pass_at("ra", read_at, &mesh.publish("nr", "x"));
+    assert_eq!(outcome.unwrap_err(), Outcome::Filtered);
+}
+
+#[test]
+fn mesh_of_bridges_delivers_one_copy_to_a_fixed_topic() {
+    let to_fixed = "broker = 'c', topic = 'all'";
+    let mesh = RouteSet::new(&[
+        A_TO_B,
+        ["ac", A_TO_B[1], to_fixed, ""],
+        ["bc", B_TO_C[1], to_fixed, ""],
+        ["cb", "broker = 'c', topic = '#'", "broker = 'b'", ""],
+    ]);
+    assert!(mesh.is_filtered("bc", "x", &mesh.publish("ab", "x")));
+}
+
 #[test]
 fn mesh_of_bridges_ignores_the_order_of_filters() {
     let gateway = RouteSet::new(&[

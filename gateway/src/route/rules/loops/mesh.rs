@@ -40,7 +40,7 @@ fn source_key(route: &RouteConfig) -> Option<SourceKey<'_>> {
 }
 
 /// Returns the [`MeshFeeder`]s of the routes that have any. There are none unless a route is one
-/// direction of a two-way bridge and does not change topics.
+/// direction of a two-way bridge, and keeps topics or has a fixed one.
 pub(super) fn feeders(
     all: &[RouteConfig],
     gateway_id: GatewayId,
@@ -58,7 +58,7 @@ pub(super) fn feeders(
                 .or_default()
                 .push(route);
         }
-        if keeps_topics(route) {
+        if has_plain_topic(route) {
             let by_node = by_destination.entry(&route.destination_label).or_default();
             by_node.entry(&route.source.node).or_default().push(route);
         }
@@ -110,8 +110,11 @@ pub(super) fn feeders(
     feeders
 }
 
-fn keeps_topics(config: &RouteConfig) -> bool {
-    config.route.topic.is_identity() && config.route.topic_mapping == TopicMapping::default()
+/// Returns whether a message's topic at the destination is the same whatever its source.
+fn has_plain_topic(config: &RouteConfig) -> bool {
+    let template = &config.route.topic;
+    (template.is_identity() || template.is_static())
+        && config.route.topic_mapping == TopicMapping::default()
 }
 
 fn is_reliable(config: &RouteConfig) -> bool {
@@ -126,14 +129,16 @@ fn is_alike(one: &RouteConfig, other: &RouteConfig) -> bool {
         && is_reliable(one) == is_reliable(other)
 }
 
-/// Returns whether `other`, which keeps topics, delivers its messages as `config` would.
+/// Returns whether `other`, which has a plain topic, delivers its messages as `config` would.
 fn is_shortcut(other: &RouteConfig, config: &RouteConfig) -> bool {
     other.to == config.to && other.pipeline.is_none() && other.headers == config.headers
 }
 
 /// Returns whether `shortcut` delivers the same messages as `feeder` and `config` together.
 fn replaces_detour(shortcut: &RouteConfig, feeder: &RouteConfig, config: &RouteConfig) -> bool {
-    let detour_is_reliable = is_reliable(feeder) && is_reliable(config);
+    // Without acknowledgements, the source can lose a message before either route has it.
+    let has_acks = feeder.source.origin.acks.is_yes();
+    let detour_is_reliable = has_acks && is_reliable(feeder) && is_reliable(config);
     let keeps_payloads = !feeder.transforms() && !config.transforms();
     let sources = feeder.from.as_ref().zip(shortcut.from.as_ref());
     keeps_payloads
