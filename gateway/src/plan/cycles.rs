@@ -109,9 +109,17 @@ fn republishes_unchanged(entry: &RouteConfig, route: &RouteConfig) -> bool {
         |filter| replace_wildcards(filter, [source.topics.syntax; 2]) == template.as_str();
     matches!(sink.node, GraphNode::Broker(_))
         && sink.node == source.node
-        && !sink.rejects_cycles
+        && (!sink.rejects_cycles || subscribes_to_exchange(entry))
+        && sink.place.exchange() == source.place.exchange()
         && from.section.text("bucket") == route.to.section.text("bucket")
         && (template.is_identity() || filters.into_iter().any(is_kept))
+}
+
+/// Returns whether `route` reads an exchange without naming a queue. It then gets a copy of each
+/// message, like the subscriber of a topic.
+fn subscribes_to_exchange(route: &RouteConfig) -> bool {
+    let from = route.from.as_ref();
+    route.source.place.exchange().is_some() && from.is_some_and(|from| !from.section.has("queue"))
 }
 
 /// Returns cycles that have no route in common. Each is the shortest path from its first route back
@@ -179,13 +187,16 @@ impl<'a> Hop<'a> {
 
     /// Given that this route [may start one](Self::may_start_cycle_step) and `reader` follows it,
     /// returns whether this step counts toward a cycle error.
-    /// A step through a broker counts only if the destination rejects cycles and the reader
-    /// subscribes to a topic that this route writes.
+    /// A step through a broker counts only if the destination rejects cycles, and the reader names a
+    /// queue or address that gets a topic which this route writes.
     fn forms_cycle_step(&self, reader: &Self) -> bool {
         let sink = &self.route.sink;
         let source = &reader.origin.source;
         if !matches!(sink.node, GraphNode::Broker(_)) {
             return true;
+        }
+        if subscribes_to_exchange(reader.origin) {
+            return false;
         }
         let from = reader.route.from.as_ref();
         let subscriptions = from.and_then(|from| from.subscriptions(source, &self.route.to));

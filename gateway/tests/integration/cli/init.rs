@@ -230,6 +230,21 @@ fn flags_create_routes_between_all_compatible_brokers() {
 }
 
 #[test]
+fn rabbitmq_is_joined_with_a_listener_and_with_another_rabbitmq() {
+    for flags in [
+        "--image i",
+        "--serve-mqtt 127.0.0.1:7",
+        "--broker amqps://b",
+    ] {
+        let arguments = format!("--broker amqps://a {flags}");
+        let (file, _) = generate(tempfile::tempdir().unwrap().path(), &arguments, "");
+        let names = route_names(&file);
+        assert!(names.iter().any(|name| name.starts_with("amqp-to-")));
+        assert!(names.iter().any(|name| name.ends_with("-to-amqp")));
+    }
+}
+
+#[test]
 fn only_routes_to_subscribers_get_an_exclusive_queue() {
     let folder = tempfile::tempdir().unwrap();
     let (file, _) = generate(folder.path(), "--broker mqtt://a --broker amqps://b", "");

@@ -437,6 +437,16 @@ fn route_back_to_its_own_broker_and_topic_is_a_warning() {
         ("'m', topic = 'a'", "'m', topic = 'a'", true),
         ("'n', subject = 'a.>'", "'n'", true),
         ("'k', topic = 'a'", "'k', topic = 'a'", true),
+        (
+            "'r', exchange = 'a', topic = '#'",
+            "'r', exchange = 'a'",
+            true,
+        ),
+        (
+            "'r', exchange = 'a', topic = '#'",
+            "'r', exchange = 'b'",
+            false,
+        ),
         ("'m', topic = 'a/#'", "'m', topic = 'copy/{topic}'", false),
         ("'m', topic = 'a/#'", "'n'", false),
         ("'n', subject = 'a.>'", "'n', bucket = 'b'", false),

@@ -345,6 +345,12 @@ fn loops_through_a_broker_are_rejected() {
             false,
         ),
         ("rabbit", bound, "exchange = 'y'", false),
+        (
+            "rabbit",
+            "exchange = 'x', topic = '#'",
+            "exchange = 'x', topic = 'c.{topic}'",
+            false,
+        ),
         ("bus", "address = 'q'", "address = 'q'", true),
         ("bus", "address = 'q'", "address = 'other'", false),
     ] {
