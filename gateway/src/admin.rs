@@ -23,6 +23,7 @@ pub(crate) mod access;
 mod dashboard;
 mod handlers;
 mod listener;
+mod metrics_format;
 mod openapi;
 mod paging;
 mod pending_actions;

@@ -1,6 +1,7 @@
-//! Checks the shipped files with their own tools: dpkg, systemd, promtool, Helm, mdBook and
-//! actionlint.
+//! Checks the shipped files with their own tools: dpkg, systemd, promtool, Helm, mdBook,
+//! actionlint and an OpenAPI validator.
 
+mod admin_api;
 mod package;
 mod run_script;
 mod snippets;

@@ -88,6 +88,21 @@ const COMMON_ERRORS: [(&str, &str); 4] = [
     ("429", "too many invalid tokens from this address"),
 ];
 
+/// Describes a response for which its handler declares only the status. OpenAPI requires a text.
+fn default_description(status: &str) -> &'static str {
+    match status {
+        "202" => "the request has been accepted, and continues in the background",
+        "404" => "there is no such resource",
+        "503" => "the gateway cannot carry out the request now",
+        "507" => "the store is full, or cannot be written",
+        _ if status.starts_with('2') => "the request has succeeded",
+        _ => {
+            let common = COMMON_ERRORS.iter().find(|(code, _)| *code == status);
+            common.map_or("the request has failed", |(_, summary)| summary)
+        }
+    }
+}
+
 /// Returns the OpenAPI document.
 #[must_use]
 pub fn description() -> utoipa::openapi::OpenApi {
@@ -106,9 +121,15 @@ pub fn description() -> utoipa::openapi::OpenApi {
                 let entry = responses.entry(status.to_owned());
                 entry.or_insert_with(|| Response::new(summary).into());
             }
-            // Handlers declare only the status of their errors. The body is always a `Problem`.
             for (status, response) in responses {
-                if let (RefOr::T(response), true) = (response, status.starts_with(['4', '5'])) {
+                let RefOr::T(response) = response else {
+                    continue;
+                };
+                if response.description.is_empty() {
+                    default_description(status).clone_into(&mut response.description);
+                }
+                // Handlers declare only the status of their errors. The body is always a `Problem`.
+                if status.starts_with(['4', '5']) {
                     let content = Content::new(Some(Ref::from_schema_name("Problem")));
                     response
                         .content

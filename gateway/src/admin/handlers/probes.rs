@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::{RawQuery, State};
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::admin::access::Caller;
+use crate::admin::metrics_format::MetricsFormat;
 use crate::monitor::GatewayState;
 
 /// Liveness probe. Returns 200 while the main loop is responsive, regardless of brokers and peers.
@@ -96,24 +97,29 @@ pub(in crate::admin) async fn availablez(State(state): State<Arc<GatewayState>>)
     }
 }
 
-/// Returns the metrics in the OpenMetrics text format. Those that name sites, clients or files need
-/// the role `view`.
+/// Returns the metrics in Prometheus's text format, or as OpenMetrics if `Accept` prefers that.
+/// Those that name sites, clients or files need the role `view`.
 #[utoipa::path(get, path = "/metrics", tag = "probes",
     responses(
-        (status = 200, description = "all metrics", body = String,
-            content_type = "application/openmetrics-text")))]
+        (status = 200, description = "all metrics",
+            content((String = "text/plain"), (String = "application/openmetrics-text")))))]
 pub(in crate::admin) async fn metrics(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
 ) -> Response {
-    const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     let rendered = if caller.is_anonymous() {
         state.render_public_metrics()
     } else {
         state.render_metrics()
     };
-    match rendered {
-        Ok(text) => ([(header::CONTENT_TYPE, TYPE)], text).into_response(),
-        Err(std::fmt::Error) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-    }
+    let Ok(text) = rendered else {
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    };
+    let format = MetricsFormat::preferred_by(&headers);
+    let headers = [
+        (header::CONTENT_TYPE, format.content_type()),
+        (header::VARY, "accept"),
+    ];
+    (headers, format.convert(text)).into_response()
 }
