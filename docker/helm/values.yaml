@@ -84,6 +84,11 @@ check:
 serviceMonitor:
   enabled: false
   labels: {}
+  # The Secret with the token that Prometheus sends. The metrics of sites need the role `view`, and
+  # with `admin.metrics_auth` all metrics need a token.
+  tokenSecret:
+    name: ""
+    key: admin_token
 prometheusRule:
   enabled: false
   labels: {}

@@ -28,6 +28,10 @@ spec:
       app.kubernetes.io/component: metrics
   endpoints:
     - port: admin
+      {{- with .Values.serviceMonitor.tokenSecret }}{{ if .name }}
+      authorization:
+        credentials: { name: {{ quote .name }}, key: {{ quote (.key | default "admin_token") }} }
+      {{- end }}{{ end }}
 {{- end }}
 {{- if .Values.prometheusRule.enabled }}
 ---

@@ -83,12 +83,13 @@ fn manifests_match_the_chart() {
 #[test]
 fn every_part_of_the_chart_renders() {
     let all = "secret=passwords,networkPolicy.enabled=true,serviceMonitor.enabled=true,\
-        prometheusRule.enabled=true,storage.className=fast";
+        serviceMonitor.tokenSecret.name=scraper,prometheusRule.enabled=true,storage.className=fast";
     let rendered = render(&[&CONFIG[..], &["--set", all]].concat()).unwrap();
     assert_valid(&rendered);
     for expected in [
         "kind: NetworkPolicy",
         "kind: ServiceMonitor",
+        "credentials: { name: \"scraper\", key: \"admin_token\" }",
         "alert: WeidaGatewayAlarm",
         "secretName: passwords",
         "storageClassName: fast",
