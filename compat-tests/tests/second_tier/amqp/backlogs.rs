@@ -1,18 +1,23 @@
 //! Where the backlog of a queue waits while the destination takes nothing.
 
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 use weida_compat_tests::peers::rabbit::Rabbit;
-use weida_testkit::{Gateway, eventually_some, free_port};
+use weida_testkit::{Gateway, eventually_some, free_port, wait_for};
 
 use crate::amqp::fidelity::{configuration, route};
 use crate::amqp::harness::TIMEOUT;
 
 const BACKLOG: usize = 20;
+/// Longer than a route waits before it spools a topic that holds up others.
+const SPOOL_DELAY: Duration = Duration::from_millis(2500);
+
+/// The path of each request that the webhook has refused, and the time of the answer.
+type Refusals = Arc<Mutex<Vec<(String, Instant)>>>;
 
 pub(crate) async fn run(rabbit: &Rabbit) {
     tokio::join!(
@@ -25,28 +30,39 @@ pub(crate) async fn run(rabbit: &Rabbit) {
 /// route of each has the `keys`.
 fn routes(prefix: &str, port: u16, keys: &str) -> (String, [&'static str; 3]) {
     let from = |broker: &str, name: &str| format!("broker = '{broker}', queue = '{prefix}.{name}'");
-    let hook = "broker = 'hook', path = '/'";
+    let hook = |name: &str| format!("broker = 'hook', path = '/{name}'");
     let routes = [
         format!("[[broker]]\nname = 'hook'\nurl = 'http://127.0.0.1:{port}'\n"),
-        route("v091", &from("v091", "v091"), hook) + keys,
-        route("v10", &from("v10", "v10"), hook) + keys,
+        route("v091", &from("v091", "v091"), &hook("v091")) + keys,
+        route("v10", &from("v10", "v10"), &hook("v10")) + keys,
         route("path", &from("v091", "path"), "weida = '/p'"),
-        route("reader", "weida = '/p'", hook) + keys,
+        route("reader", "weida = '/p'", &hook("path")) + keys,
     ];
     (routes.concat(), ["v091", "v10", "path"])
 }
 
-async fn answer_404(listener: TcpListener) {
+async fn answer_404(listener: TcpListener, refusals: Refusals) {
     while let Ok((mut stream, _)) = listener.accept().await {
         let response = b"HTTP/1.1 404 Not Found\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
-        if stream
-            .read(&mut [0; 4096])
-            .await
-            .is_ok_and(|bytes| bytes > 0)
-        {
+        let mut request = [0; 4096];
+        let length = stream.read(&mut request).await.unwrap_or_default();
+        let request = String::from_utf8_lossy(&request[..length]);
+        if let Some(path) = request.split(' ').nth(1) {
+            let refusal = (path.to_owned(), Instant::now());
+            refusals.lock().unwrap().push(refusal);
             let _: Result<(), _> = stream.write_all(response).await;
         }
     }
+}
+
+/// Returns whether the route to `/NAME` has had the chance to spool, however slowly it runs. It
+/// makes one request at a time. So its wait began before the second request, and it has seen the
+/// time of an answer when it makes the next one.
+fn has_retried_after_the_delay(refusals: &Refusals, name: &str) -> bool {
+    let refusals = refusals.lock().unwrap();
+    let own = refusals.iter().filter(|(path, _)| path[1..] == *name);
+    let times = Vec::from_iter(own.map(|(_, time)| *time));
+    matches!(times[..], [_, second, .., late, _] if late >= second + SPOOL_DELAY)
 }
 
 async fn pause_returns_what_a_webhook_has_refused(rabbit: &Rabbit) {
@@ -54,28 +70,28 @@ async fn pause_returns_what_a_webhook_has_refused(rabbit: &Rabbit) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (routes, names) = routes("refused", listener.local_addr().unwrap().port(), "");
     let mut server = JoinSet::new();
-    server.spawn(answer_404(listener));
+    let refusals = Refusals::default();
+    server.spawn(answer_404(listener, Arc::clone(&refusals)));
     for name in names {
         let queue = format!("refused.{name}");
         client.queue(&queue).await;
         client.put_numbers(&queue, BACKLOG).await;
     }
     let gateway = Gateway::run(&configuration(rabbit, &routes)).await;
-    let wait_for = async |name: &str, count: usize| {
+    let wait_for_ready = async |name: &str, count: usize| {
         let queue = format!("refused.{name}");
         let is_ready = || async { (client.ready(&queue).await as usize == count).then_some(()) };
         assert!(eventually_some(is_ready, TIMEOUT).await.is_some(), "{name}");
     };
     for name in names {
-        wait_for(name, 0).await;
+        wait_for_ready(name, 0).await;
+        wait_for(name, || has_retried_after_the_delay(&refusals, name)).await;
     }
-    // A topic that holds up others is spooled after a second.
-    sleep(Duration::from_secs(3)).await;
     for name in names {
         gateway.stdout_of(&format!("routes pause {name}"));
     }
     for name in ["v091", "v10"] {
-        wait_for(name, BACKLOG).await;
+        wait_for_ready(name, BACKLOG).await;
     }
     let writer = gateway.get("routes/path").await;
     assert_eq!(writer["delivered"], 0, "{writer}");

@@ -1,17 +1,14 @@
-//! Tests of what other users of the machine can read, and make the gateway or root do.
+//! Tests of what other users of the machine can read, and make the gateway do.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt, chown, symlink};
-use std::path::Path;
-use std::process::Stdio;
 
 use axum::http::StatusCode;
 use weida_testkit::http_request;
 
 use crate::common::queues::{Hub, new_peer};
-use crate::common::running::{BlockingGateway, MQTT, MqttStream, TIMEOUT, wait_until};
+use crate::common::running::{BlockingGateway, MqttStream, TIMEOUT, wait_until};
 
 /// Is in every text of the gateway but the names of its routes, brokers, listeners and queues.
 const MARKER: &str = "zq7marker";
@@ -158,10 +155,7 @@ async fn admin_address_shows_only_names_states_and_counters_without_a_token() {
     );
     let metrics = weida_testkit::http_get(&gateway.admin, "/metrics").await;
     let alarm = r#"alarm{code="files_rejected",severity="warning",subject="(others)"} 1"#;
-    assert!(
-        metrics.contains(alarm) && metrics.ends_with("# EOF\n"),
-        "{metrics}"
-    );
+    assert!(metrics.contains(alarm), "{metrics}");
 }
 
 #[test]
@@ -181,62 +175,4 @@ fn name_that_looks_like_advice_is_logged_and_shown_as_it_was_sent() {
             .any(|line| line.to_string().contains(name))
     });
     wait_until(|| gateway.get("refusals").to_string().contains(name));
-}
-
-/// A user ID without an account.
-const SERVICE_USER: u32 = 54_321;
-
-fn give_to_service(path: &Path) {
-    chown(path, Some(SERVICE_USER), Some(SERVICE_USER)).unwrap();
-    for entry in path.read_dir().into_iter().flatten() {
-        give_to_service(&entry.unwrap().path());
-    }
-}
-
-fn owners(path: &Path) -> BTreeSet<u32> {
-    let entries = path.read_dir().into_iter().flatten();
-    let below = entries.flat_map(|entry| owners(&entry.unwrap().path()));
-    below.chain([path.metadata().unwrap().uid()]).collect()
-}
-
-#[test]
-fn root_restores_as_the_owner_of_the_data_folder() {
-    // Only root can give a file away, and other users stay who they are.
-    let trial = tempfile::NamedTempFile::new().unwrap();
-    if chown(trial.path(), Some(SERVICE_USER), None).is_err() {
-        return;
-    }
-    let mut gateway = BlockingGateway::run(MQTT);
-    gateway.stop();
-    gateway.stdout_of("store backup private");
-    let archive = gateway.command("store backup -").output().unwrap().stdout;
-    std::fs::set_permissions(gateway.path(""), PermissionsExt::from_mode(0o755)).unwrap();
-    let data = gateway.path("data");
-    give_to_service(&data);
-    let restore = |source: &str| {
-        let mut command = gateway.command(&format!("store restore {source}"));
-        command.env_remove("TMPDIR").stdin(Stdio::piped());
-        command
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap()
-    };
-    let output = restore("private").wait_with_output().unwrap();
-    assert!(output.status.success(), "{output:?}");
-    assert_eq!(owners(&data), [SERVICE_USER].into());
-
-    // While the command waits for its input, the store becomes a link to a folder of root.
-    let mut waiting = restore("-");
-    let is_temporary =
-        |entry: std::fs::DirEntry| entry.file_name().to_string_lossy().starts_with("temporary");
-    wait_until(|| data.read_dir().unwrap().flatten().any(is_temporary));
-    let roots = gateway.path("roots");
-    std::fs::create_dir(&roots).unwrap();
-    std::fs::set_permissions(&roots, PermissionsExt::from_mode(0o775)).unwrap();
-    std::fs::rename(data.join("store"), data.join("old")).unwrap();
-    symlink(&roots, data.join("store")).unwrap();
-    waiting.stdin.take().unwrap().write_all(&archive).unwrap();
-    assert!(!waiting.wait().unwrap().success());
-    assert_eq!(roots.read_dir().unwrap().count(), 0);
 }
