@@ -1,4 +1,4 @@
-# The gateway image: one static binary and the public CA certificates, without a shell.
+# The gateway image: the program, Debian's C library and the public CA certificates, without a shell.
 #
 #   docker build -f docker/Dockerfile -t weida-gateway:local .
 #
@@ -7,14 +7,13 @@
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS binary
 # Overrides rust-toolchain.toml, which would make rustup download clippy and rustfmt.
 ENV RUSTUP_TOOLCHAIN=1.95.0
-RUN apt-get update && apt-get install -y --no-install-recommends musl-dev libllvmlibc-19-dev \
-    && rustup target add "$(uname -m)-unknown-linux-musl"
+# The image gets its files from these packages, so they must have Debian's latest updates.
+RUN apt-get update && apt-get install -y --no-install-recommends libc6 libgcc-s1 ca-certificates
 WORKDIR /source
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
-    bash -ec '. docker/arch.sh; select_arch "$(uname -m)"; \
-        build_static -p weida-gateway --bin weida-gateway --profile dist; \
-        docker/stage "target/$triple/dist/weida-gateway" /image'
+    cargo build --locked -p weida-gateway --bin weida-gateway --profile dist \
+    && docker/stage target/dist/weida-gateway /image
 
 # ---- the image; docker/build begins here -------------------------------------------------------------------------
 FROM scratch

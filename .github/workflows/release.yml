@@ -28,13 +28,19 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - name: Install the tools for both architectures
         run: |
-          rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl
+          rustup target add aarch64-unknown-linux-gnu
+          micromamba create --yes -p ~/.cache/weida/glibc-2.28 -c conda-forge \
+            sysroot_linux-64=2.28 sysroot_linux-aarch64=2.28
           dpkg --add-architecture arm64
           apt-get update
-          apt-get install -y --no-install-recommends \
-            musl-dev musl-dev:arm64 libllvmlibc-19-dev gcc-aarch64-linux-gnu qemu-user buildah gh
+          apt-get install -y --no-install-recommends libc6 libc6:arm64 libgcc-s1 libgcc-s1:arm64 \
+            ca-certificates gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user buildah gh
       - run: docker/release "$GITHUB_REF_NAME"
       # A maintainer adds the notes from CHANGELOG.md and publishes the draft.
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "" target/dist-release/*

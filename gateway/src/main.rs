@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-/// Messages are allocated on one core and freed on another. System allocators, musl's above all,
-/// take locks for that pattern; mimalloc does not.
+/// Messages are allocated on one core and freed on another. System allocators take locks for that
+/// pattern; mimalloc does not.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

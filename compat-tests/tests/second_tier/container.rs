@@ -1,6 +1,6 @@
 //! Tests of the container image, alone and together with brokers.
 //!
-//! `compat-tests/run` stages the build context (`docker/build --stage-only`) and passes it in
+//! `compat-tests/run` stages the build context (`docker/build --binary`) and passes it in
 //! `WEIDA_IMAGE_CONTEXT`.
 
 mod compose;
@@ -12,33 +12,44 @@ mod package;
 mod quick_start;
 mod users;
 
-use std::process::Command;
 use std::time::Duration;
 
 use crate::container::engine::{Engine, expect_soon};
 
-/// A static glibc loads the lookup modules that this file names, and crashes if they are for another
-/// version.
+/// The most that the image may have beside the gateway's program, in bytes.
+const MAX_BASE_SIZE: u64 = 6 << 20;
+/// The most that the image of an optimized build may have, on disk and compressed.
+const MAX_SIZES: (u64, u64) = (64 << 20, 26 << 20);
+
+/// glibc loads the modules for lookups that it does not have built in, and the image has none.
 #[test]
-fn static_program_does_not_read_nsswitch_conf() {
-    let mut grep = Command::new("grep");
-    grep.args(["-c", "-F", "/etc/nsswitch.conf"]);
-    let output = grep.arg(dockerfile::static_binary()).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "0\n");
+fn image_resolves_names_without_further_modules() {
+    let engine = Engine::new();
+    engine.build_gateway();
+    let command = "run --rm --no-healthcheck --network none --add-host plant.test:127.0.0.1 \
+        --workdir /tmp weida-gateway:local init --weida-only --broker mqtt://plant.test:1";
+    let output = engine.run("podman", &Vec::from_iter(command.split(' ')));
+    let report = [output.stdout, output.stderr].concat();
+    let report = String::from_utf8_lossy(&report);
+    assert!(report.contains("refused"), "{report}");
 }
 
 /// Builds `docker/Dockerfile`, and runs it unprivileged with a read-only root and no capabilities.
-/// The container must become ready, pass its health check and stop within the drain timeout. With
-/// `WEIDA_LONG`, the image size is checked too.
+/// The container must become ready, pass its health check and stop within the drain timeout.
 #[test]
 fn image_runs_quickstart() {
     let engine = Engine::new();
     dockerfile::build(&engine);
     if dockerfile::is_long() {
-        let (disk, packed) = dockerfile::sizes(&engine);
+        let disk = dockerfile::size(&engine);
+        let packed = dockerfile::compressed_size(&engine);
         println!("{disk} bytes on the disk, {packed} compressed");
-        assert!(disk <= 40 << 20, "{disk} bytes on the disk");
-        assert!(packed <= 20 << 20, "{packed} bytes compressed");
+        assert!(disk <= MAX_SIZES.0, "{disk} bytes on the disk");
+        assert!(packed <= MAX_SIZES.1, "{packed} bytes compressed");
+    } else {
+        let program = dockerfile::staged_binary().metadata().unwrap().len();
+        let base = dockerfile::size(&engine) - program;
+        assert!(base <= MAX_BASE_SIZE, "{base} bytes beside the program");
     }
 
     let data = engine.folder().join("data");

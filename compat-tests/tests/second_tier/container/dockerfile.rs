@@ -13,9 +13,8 @@ use crate::container::engine::Engine;
 /// The fake `cargo`.
 const CARGO: &str = r#"#!/bin/sh
 set -e
-while [ "$1" != --target ]; do shift; done
-mkdir -p "target/$2/dist"
-cp /binary "target/$2/dist/weida-gateway"
+mkdir -p target/dist
+cp /binary target/dist/weida-gateway
 "#;
 
 /// The host folders that are mounted into the build.
@@ -71,7 +70,7 @@ pub(crate) fn build(engine: &Engine) {
     mounts.push(if is_long() {
         format!("{}:/usr/local/rust:ro", toolchain().display())
     } else {
-        format!("{}:/binary:ro", static_binary().display())
+        format!("{}:/binary:ro", staged_binary().display())
     });
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let file = repository.join("docker/Dockerfile");
@@ -96,31 +95,26 @@ fn toolchain() -> PathBuf {
     std::fs::canonicalize(sysroot.trim()).unwrap()
 }
 
-/// Returns the path of the image's static binary.
-pub(crate) fn static_binary() -> PathBuf {
+/// Returns the path of the program in the staged image.
+pub(crate) fn staged_binary() -> PathBuf {
     let context = std::env::var_os("WEIDA_IMAGE_CONTEXT")
         .expect("WEIDA_IMAGE_CONTEXT is set: run the tests through compat-tests/run");
     PathBuf::from(context).join("image/weida-gateway")
 }
 
-/// Returns the image's size in bytes, on disk and compressed.
-pub(crate) fn sizes(engine: &Engine) -> (u64, u64) {
-    let inspect = [
-        "image",
-        "inspect",
-        "--format",
-        "{{.Size}}",
-        "weida-gateway:local",
-    ];
-    let disk = engine.run_ok("podman", &inspect);
+/// Returns the image's size on disk, in bytes.
+pub(crate) fn size(engine: &Engine) -> u64 {
+    let size = engine.inspect("weida-gateway:local", "Size");
+    size.parse().unwrap()
+}
+
+pub(crate) fn compressed_size(engine: &Engine) -> u64 {
+    let podman = engine.podman();
     let save = format!(
         "{} save weida-gateway:local | gzip | wc -c",
-        engine.podman().display()
+        podman.display()
     );
-    let packed = Command::new("sh").args(["-c", &save]).output().unwrap();
-    let number = |text: &str| text.trim().parse().unwrap();
-    (
-        number(&disk),
-        number(&String::from_utf8(packed.stdout).unwrap()),
-    )
+    let output = Command::new("sh").args(["-c", &save]).output().unwrap();
+    let size = String::from_utf8(output.stdout).unwrap();
+    size.trim().parse().unwrap()
 }

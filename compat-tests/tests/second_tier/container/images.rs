@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::container::dockerfile;
 use crate::container::engine::Engine;
 
 /// A folder that becomes the root of an image.
@@ -111,6 +112,8 @@ pub(crate) fn dpkg(engine: &Engine) {
     let mut programs: Vec<PathBuf> = tools.map(|name| Path::new("/usr/bin").join(name)).into();
     programs.extend(["/bin/sh", "/sbin/ldconfig", "/sbin/start-stop-daemon"].map(PathBuf::from));
     root.copy("-L", &programs);
+    // The package depends on the gateway's libraries.
+    programs.push(dockerfile::staged_binary());
     root.copy_libraries(&programs);
     for folder in ["var/lib/dpkg", "var/log"] {
         std::fs::create_dir_all(root.0.join(folder)).unwrap();

@@ -25,7 +25,7 @@ fn the_debian_package_installs_in_a_container() {
     std::fs::create_dir(&packages).unwrap();
     let mut deb =
         Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/package/deb"));
-    deb.arg(dockerfile::static_binary())
+    deb.arg(dockerfile::staged_binary())
         .arg(&packages)
         .env("XZ_LEVEL", "0");
     assert!(deb.status().unwrap().success());

@@ -116,10 +116,9 @@ fn sbom_lists_the_runtime_dependencies() {
     for included in ["weida", "weida-mqtt", "quinn", "rustls", "aws-lc-rs"] {
         assert!(find(included).is_some(), "{included}");
     }
-    for not_a_crate in ["aws-lc", "musl", "rust-std", "ca-certificates"] {
+    for not_a_crate in ["aws-lc", "glibc", "libgcc", "rust-std", "ca-certificates"] {
         assert!(find(not_a_crate).is_some(), "{not_a_crate}");
     }
-    assert_eq!(find("llvm-libc").is_some(), cfg!(target_arch = "x86_64"));
     for excluded in ["weida-testkit", "rumqttd", "proptest", "serde_derive", "cc"] {
         assert!(find(excluded).is_none(), "{excluded}");
     }
@@ -141,13 +140,43 @@ fn image_has_the_notices_of_all_its_parts() {
         // The C libraries.
         "Microsoft Corporation, Daan Leijen",
         "The OpenSSL Project",
-        "Component: musl libc",
-        "Component: LLVM libc ",
+        "Component: libc6 ",
+        "Component: libgcc-s1 ",
+        "Source: https://snapshot.debian.org/package/glibc/",
+        "GNU LESSER GENERAL PUBLIC LICENSE",
         "Component: Rust standard library ",
-        "Component: Mozilla CA certificates ",
+        "Component: ca-certificates ",
     ] {
         assert!(notices.contains(text), "{text}");
     }
+}
+
+/// The machine's own bundle can have further authorities, such as that of a company's proxy.
+#[test]
+fn image_trusts_only_the_authorities_of_the_package() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut stage = Command::new(package().join("../../docker/stage"));
+    run_ok(stage.arg("/bin/true").arg(folder.path()));
+    let bundle = folder.path().join("etc/ssl/certs/ca-certificates.crt");
+    let bundle = std::fs::read_to_string(bundle).unwrap();
+    let files = run_ok(Command::new("dpkg-query").args(["--listfiles", "ca-certificates"]));
+    let is_authority = |file: &&str| file.starts_with("/usr/share/ca-certificates/mozilla/");
+    let authorities = files.lines().filter(is_authority).count();
+    assert!(authorities > 100);
+    let is_start = |line: &&str| *line == "-----BEGIN CERTIFICATE-----";
+    assert_eq!(bundle.lines().filter(is_start).count(), authorities);
+}
+
+/// This machine's programs need a later glibc than the release files may.
+#[test]
+fn release_refuses_a_program_that_needs_a_later_glibc() {
+    let mut check = Command::new("bash");
+    check.args(["-c", r#". docker/arch.sh; check_portable "$1""#, "release"]);
+    check.arg(weida_testkit::bin("weida").unwrap());
+    let output = check.current_dir(package().join("../..")).output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success());
+    assert!(errors.contains("needs GLIBC_2.3"), "{errors}");
 }
 
 #[test]
