@@ -12,32 +12,45 @@ group() { groups+=("$1"); group_summary[$1]="$2"; group_needs[$1]="python $3"; }
 # Tests run the current broker. The system's package has the clients, and a broker with WebSocket.
 mosquitto="system-mosquitto current-mosquitto"
 # Every group needs `python`: that environment also holds the test runner, cargo-nextest.
-group alone "real timers, floods and memory readings, on a quiet machine" ""
-group seeds "the simulations of the first tier, with more seeds" ""
+group alone "routes and commands with real timers, on a quiet machine" ""
+group floods "listeners and libraries under floods, and their memory, on a quiet machine" ""
+group seeds "the first tier's simulations of routes, with more seeds" ""
+group models "its simulations of the store, the MQTT listener and the cluster, with more seeds" ""
 group mqtt "Mosquitto, Aedes, Paho, aiomqtt, MQTT.js, Node-RED and nginx" "$mosquitto nginx node"
 group nats "four versions of nats-server" "nats nats-versions"
 group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node openssl"
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
 group java "ActiveMQ Artemis, Qpid Broker-J and Qpid JMS" "jdk artemis broker-j $mosquitto"
-group kafka "Apache Kafka: routes, logins, message fields, and faults with three brokers" "kafka $mosquitto rabbitmq postgresql"
+group kafka "Apache Kafka: routes, logins, message fields, and init with every broker" "kafka $mosquitto rabbitmq postgresql"
 group postgres "PostgreSQL and PgBouncer: rows, failures, recipes and faults" "postgresql pgbouncer $mosquitto"
 group zmq "libzmq, through C and pyzmq" "libzmq"
 group http "recipes for devices, InfluxDB, VictoriaMetrics, Elasticsearch and Tinyproxy" "$mosquitto influxdb victoria-metrics tinyproxy"
 group scenarios "the gateway between real brokers" "$mosquitto rabbitmq proton node libzmq openssl haproxy nftables nats-versions"
+group cluster "an active gateway and its standbys, with faults" "$mosquitto haproxy nftables nats-versions"
 group workers "gateways that share the work of a broker, or a fleet of devices" "kafka $mosquitto rabbitmq rabbitmq4 nats-versions haproxy"
 group faults "seeded faults over every protocol pair and recipe" "$mosquitto rabbitmq rabbitmq4"
 group paths "direct routes, compared with the same routes split at a path" "$mosquitto rabbitmq postgresql influxdb"
 group drills "incidents, as status and a real Prometheus show them" "$mosquitto rabbitmq4 prometheus"
 group dashboard "the dashboard in Chromium" "$mosquitto node chromium"
-group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus musl musl-rust"
+group packaging "Debian package, systemd unit, SBOM, alert rules, OpenAPI, metrics" "dpkg systemd prometheus curl authorities"
+group ownership "commands that root runs for the service's user" "root"
 group tools "Helm chart, Compose files, book, GitHub workflows" "conda-tools haproxy node chromium"
 group kubernetes "logins with the tokens of a kube-apiserver" "kube-apiserver curl"
-node="root cgroups node-system kube-apiserver node-tools engines conda-tools system-mosquitto musl"
+node="root cgroups node-system kube-apiserver node-tools engines conda-tools system-mosquitto dpkg authorities"
 group helm "the chart in a Kubernetes of one node" "$node"
-group containers "the image and the Compose file" "root podman container-dns $mosquitto rabbitmq dpkg musl musl-rust"
+podman="root podman container-dns $mosquitto rabbitmq dpkg authorities"
+group containers "the image, and the commands of its guide" "$podman"
+group stack "the Compose file, in podman" "$podman"
 group benchmarks "one short run of each benchmark" "$mosquitto nginx rabbitmq rabbitmq4 proton libzmq mq-bridge kafka haproxy nftables postgresql valgrind"
+
+# A change rarely breaks these, so they run only if they are named: by the workflows, and by the long
+# tier. That has larger versions of the last three, and runs the others in its part `rare`.
+rare_groups=(floods models java zmq cluster workers drills dashboard stack)
+long_groups=("${rare_groups[@]}" benchmarks kubernetes helm)
+is_left_to_long() { [[ " ${long_groups[*]} " == *" $1 "* ]]; }
+
 # Not a group of this tier: only `compat-tests/long arm64` installs it.
-group_needs[arm64]="python root podman dpkg $mosquitto nats-versions musl musl-rust arm64-tools arm64-musl arm64-rust"
+group_needs[arm64]="python root podman dpkg $mosquitto nats-versions authorities sysroots arm64-tools arm64-libc arm64-rust"
 # Nor is this: only `compat-tests/long old-kafka` installs it.
 group_needs[old-kafka]="python old-kafka"
 # Nor this, for `compat-tests/long activemq`.
@@ -122,11 +135,11 @@ prerequisite engines Debian 240 "containerd docker.io" "engines/usr/bin/containe
 prerequisite cgroups kernel 0 ""
 prerequisite arm64-tools apt 300 "gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user" \
     "aarch64-linux-gnu-gcc /usr/aarch64-linux-gnu/lib/libc.a qemu-aarch64"
-prerequisite arm64-musl apt 4 "musl-dev:arm64" "aarch64-linux-musl-gcc"
-prerequisite arm64-rust rustup 170 "aarch64-unknown-linux-musl"
-prerequisite musl apt 8 "musl-dev libllvmlibc-19-dev" \
-    "$(uname -m)-linux-musl-gcc /usr/lib/llvm-19/lib/libllvmlibc.a"
-prerequisite musl-rust rustup 170 "$(uname -m)-unknown-linux-musl"
+prerequisite arm64-libc apt 25 "libc6:arm64 libgcc-s1:arm64" "/lib/aarch64-linux-gnu/libgcc_s.so.1"
+prerequisite arm64-rust rustup 170 "aarch64-unknown-linux-gnu"
+prerequisite sysroots conda-forge 540 "sysroot_linux-64=2.28 sysroot_linux-aarch64=2.28" \
+    "glibc-2.28/x86_64-conda-linux-gnu glibc-2.28/aarch64-conda-linux-gnu"
+prerequisite authorities apt 1 "ca-certificates" "/usr/share/ca-certificates/mozilla"
 prerequisite semver-checks crates.io 40 "cargo-semver-checks@0.51.0" "semver-checks/bin/cargo-semver-checks"
 prerequisite root none 0 ""
 declare -A installed_with=(
@@ -157,7 +170,7 @@ is_installed() {
     case "$1" in
         root) is_root && unshare --mount --net true 2>/dev/null ;;
         cgroups) has_cgroups ;;
-        arm64-rust | musl-rust) [ -d "$(rustc --print target-libdir --target "${packages_of[$1]}")" ] ;;
+        arm64-rust) [ -d "$(rustc --print target-libdir --target "${packages_of[$1]}")" ] ;;
         python3) python3 -c 'import ensurepip' 2>/dev/null ;;
         python) is_current "$here/python-requirements.txt" "$venv/installed" ;;
         node) has_command node && is_current "$here/clients/package-lock.json" "$cache/node/installed" ;;
@@ -192,7 +205,7 @@ missing_in_group() {
 # Prints why the prerequisite $1 cannot be installed on this machine, or nothing if it can.
 obstacle() {
     case "${source_of[$1]}" in
-        none) echo "a container engine needs root and permission to create namespaces" ;;
+        none) echo "needs root and permission to create namespaces" ;;
         kernel) echo "a node needs writable control groups with cpuset, cpu, memory and pids" ;;
         Debian) has_command apt-get || echo "not Debian: needs its packages ${packages_of[$1]}" ;;
         conda-forge) has_command micromamba || echo "needs micromamba (https://mamba.readthedocs.io)" ;;
@@ -220,7 +233,9 @@ usage() {
     local name
     sed -n '2,/^[^#]/s/^# \{0,1\}//p' "$here/$(basename "$0")"
     printf '\nGroups:\n'
-    for name in "${groups[@]}"; do printf '  %-11s %s\n' "$name" "${group_summary[$name]}"; done
+    for name in "${groups[@]}"; do
+        printf '  %-11s %s\n' "$name$(if is_left_to_long "$name"; then echo '*'; fi)" "${group_summary[$name]}"
+    done
 }
 
 # Adds $1 to `selected`, or exits if it is not a group.

@@ -23,19 +23,19 @@ jobs:
           - name: first tier
             steps: first-tier
           - name: timers and floods
-            steps: second-tier alone seeds
+            steps: second-tier alone floods seeds models
           - name: brokers
             steps: second-tier mqtt nats amqp rabbitmq4 zmq http postgres faults paths
           - name: Java brokers
             steps: second-tier java kafka workers benchmarks
           - name: packages
-            steps: second-tier dashboard packaging tools kubernetes
+            steps: second-tier dashboard packaging ownership tools kubernetes
           # These groups create network namespaces, and run containers of their own.
           - name: scenarios
-            steps: second-tier scenarios drills
+            steps: second-tier scenarios cluster drills
             options: --privileged
           - name: containers
-            steps: second-tier containers
+            steps: second-tier containers stack
             options: --privileged
           - name: Helm
             steps: second-tier helm

@@ -1,5 +1,5 @@
 //! Tests that need real seconds, a flood or a memory reading. They need only Rust, and
-//! `compat-tests/run alone` runs them one at a time.
+//! `compat-tests/run alone floods` runs them one at a time.
 
 mod conformance;
 mod gateway;

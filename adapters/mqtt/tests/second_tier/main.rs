@@ -1,4 +1,4 @@
-//! Tests that need a quiet machine. `compat-tests/run alone` runs them.
+//! Tests that need a quiet machine. `compat-tests/run floods` runs them.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
