@@ -318,7 +318,7 @@ impl GlobalArgs {
     /// [`load_offline`].
     fn load(&self, needed: &[&str]) -> Result<Config, Exit> {
         let input = config_input(self.file_or_demo());
-        load_offline(&input, needed).map_err(|errors| terminal::invalid(&errors))
+        load_offline(&input, needed, needed).map_err(|errors| terminal::invalid(&errors))
     }
 }
 

@@ -25,6 +25,7 @@ mod service;
 pub mod settings;
 mod telemetry;
 mod tokens;
+mod variables;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;

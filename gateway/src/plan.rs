@@ -372,12 +372,12 @@ impl RouteConfig {
         let mut definition = match (self.dead_letter_origin(), self.reply_origin()) {
             (Some(origin), _) => derived("dead_letters_of", origin),
             (None, Some(origin)) => derived("replies_of", origin),
-            (None, None) => self.section.to_json(),
+            (None, None) => self.section.to_written_json(),
         };
         if let Some(from) = &self.from {
-            definition["from"] = from.section.to_json();
+            definition["from"] = from.section.to_written_json();
         }
-        definition["to"] = self.to.section.to_json();
+        definition["to"] = self.to.section.to_written_json();
         definition
     }
 

@@ -36,6 +36,15 @@ impl FileChanges {
         let overridden = Vec::from_iter(settings.filter(|setting| setting.origin.starts_with('$')));
         let mut changes = running.changes(&written.without_secrets());
         changes.retain(|change| overridden.iter().all(|setting| setting.path != change.path));
+        // So a table whose name comes from a variable can have different paths.
+        for setting in running.all().iter().chain(written.all()) {
+            if let Some(table) = setting.path.strip_suffix("name")
+                && table.matches('.').count() > 1
+                && setting.value.to_string().contains("${")
+            {
+                changes.retain(|change| !change.path.starts_with(table));
+            }
+        }
         if changes.is_empty() {
             return None;
         }

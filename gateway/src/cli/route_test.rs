@@ -131,7 +131,8 @@ pub(super) fn run_online(client: &AdminClient, arguments: &Arguments) -> Result<
 /// Tests one message or a file against the configuration file.
 pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let input = config_input(global.running_config_file());
-    let config = load_offline(&input, &[".protobuf.", ".lookup."]);
+    let used = ["route.", "broker.", "listener."];
+    let config = load_offline(&input, &[".protobuf.", ".lookup."], &used);
     let config = config.map_err(|errors| terminal::invalid(&errors))?;
     terminal::note(format!("testing the file {}", input.file.display()));
     if let Some(file) = &arguments.file {

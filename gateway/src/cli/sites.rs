@@ -78,7 +78,8 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     };
     let input = config_input(global.running_config_file());
     let file = SitesFile::lock(&input.file);
-    let config = load_offline(&input, &[]).map_err(|errors| terminal::invalid(&errors))?;
+    let config =
+        load_offline(&input, &[], &["peer."]).map_err(|errors| terminal::invalid(&errors))?;
     let peers = &config.settings.peers;
     let (Edit::Add { name, .. } | Edit::Remove { name, .. }) = command;
     let old = peers.iter().find(|peer| *peer.name == **name);

@@ -139,7 +139,8 @@ impl Config {
 fn digest(table: &Section) -> String {
     let mut digest = Sha256::new();
     digest.update(table.location().path());
-    for (key, value) in table.values() {
+    // The values of variables belong to the machine, and may be secret.
+    for (key, value) in table.written_values() {
         digest.update(format!("\0{}={value}", key.path()));
     }
     HEXLOWER.encode(&digest.finalize())

@@ -19,7 +19,7 @@ use super::service::{SYSTEM_FILE, is_service_file};
 use super::settings::Settings;
 use super::{
     Config, GatewayTable, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits,
-    machine, peers, process, schema, telemetry,
+    machine, peers, process, schema, telemetry, variables,
 };
 use crate::plan;
 
@@ -39,9 +39,6 @@ const MAX_FILES: usize = 256;
 const ENVIRONMENT_ERRORS: [&str; 9] = [
     "E012", "E013", "E025", "E026", "E046", "E052", "E060", "E070", "E071",
 ];
-
-/// The keys that hold an address, besides those that end with `url`.
-const ADDRESS_KEYS: [&str; 6] = ["advertise", "bind", "connect", "endpoint", "proxy", "weida"];
 
 /// The inputs from which a configuration is loaded.
 #[derive(Clone, Default)]
@@ -191,10 +188,17 @@ fn load_lenient(input: &ConfigInput, files: ConfigFiles) -> Option<(Config, Diag
 /// files may be missing or unreadable, and the machine may be too small, unless the key's path
 /// contains one of `needed`. The brokers and listeners that lack something have no component.
 ///
+/// Variables may be missing too, except in the keys that locate the gateway's state, and in those
+/// whose path starts with one of `used`.
+///
 /// # Errors
 ///
 /// Returns the other errors.
-pub fn load_offline(input: &ConfigInput, needed: &[&str]) -> Result<Config, Diagnostics> {
+pub fn load_offline(
+    input: &ConfigInput,
+    needed: &[&str],
+    used: &[&str],
+) -> Result<Config, Diagnostics> {
     let mut out = Diagnostics::default();
     let files = read_files(input, None, &mut out);
     let root = merge(input, &files, &mut out);
@@ -202,6 +206,7 @@ pub fn load_offline(input: &ConfigInput, needed: &[&str]) -> Result<Config, Diag
         return Err(out);
     }
     let config = build(&root, input, files, &mut out);
+    variables::ignore_unused(used, &mut out);
     out.retain(|entry| {
         !ENVIRONMENT_ERRORS.contains(&entry.code)
             || needed.iter().any(|key| entry.path.contains(key))
@@ -258,7 +263,6 @@ pub fn load_files(
 /// Builds the configuration, which is meaningful only if no error is reported.
 fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diagnostics) -> Config {
     let root = check_top_level(root, out);
-    check_no_variables(&root, out);
     let gateway = process::gateway(&root, &input.context(false), out);
     let context = Context {
         is_lenient: out.is_lenient(),
@@ -366,22 +370,8 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         }),
     };
     limits::check_memory(&config, out);
+    variables::check(&config.loaded.root, out);
     config
-}
-
-/// Reports `${NAME}` in an address, where it would be taken as part of a host name or path.
-fn check_no_variables(root: &Section, out: &mut Diagnostics) {
-    for (location, value) in root.values() {
-        let key = location.path().rsplit('.').next().unwrap_or_default();
-        let is_address = ADDRESS_KEYS.contains(&key) || key.ends_with("url");
-        if is_address && value.to_string().contains("${") {
-            let variable = location.path().replace('.', "__").replace('-', "_");
-            let variable = format!("{OVERRIDE_PREFIX}{}", variable.to_uppercase());
-            report!(out, error "E044" at location.clone().without_excerpt(),
-                "`{key}` contains `${{...}}`, but variables are not expanded";
-                help: "set the whole value with the environment variable {variable}");
-        }
-    }
 }
 
 /// Reports unknown top-level keys and tables with the wrong kind of brackets.
@@ -455,14 +445,16 @@ fn merge(input: &ConfigInput, files: &ConfigFiles, out: &mut Diagnostics) -> Sec
     for (path, bytes) in files {
         document.add_file(Path::new(path), bytes, out);
     }
-    let mut variables: Vec<&(String, String)> = input.environment.iter().collect();
-    variables.sort();
-    for (name, value) in variables {
+    let context = input.context(true);
+    document.expand_variables(&context, variables::string_kind);
+    let mut environment: Vec<&(String, String)> = input.environment.iter().collect();
+    environment.sort();
+    for (name, value) in environment {
         if let Some(path) = name.strip_prefix(OVERRIDE_PREFIX) {
             document.add_override(name, &path.split("__").collect::<Vec<_>>(), value, out);
         }
     }
-    document.root().with_context(input.context(true))
+    document.root().with_context(context)
 }
 
 /// The reason a file or directory cannot be read, and advice on fixing it.
@@ -527,10 +519,12 @@ fn included_files(folder: &Path) -> Result<Vec<PathBuf>, ReadError> {
 ///
 /// # Errors
 ///
-/// Fails if the configuration cannot be read or is not valid TOML.
+/// Fails if the configuration cannot be read, is not valid TOML, or lacks a variable for one of them.
 pub fn credential_files(input: &ConfigInput) -> Result<Vec<PathBuf>, Diagnostics> {
     let mut out = Diagnostics::default();
     let root = merge(input, &read_files(input, None, &mut out), &mut out);
+    let is_file = |path: &str| path.starts_with("credential.") && path.ends_with(".file");
+    out.extend(variables::errors_in(&root, is_file));
     if out.has_errors() {
         return Err(out);
     }
@@ -589,6 +583,14 @@ pub fn admin_location(input: &ConfigInput) -> AdminLocation {
     let bind = match admin::address(&section, &mut out) {
         Some(bind) if is_bind_known => Ok(bind),
         _ => Err(out),
+    };
+    // Without these variables, the address could be that of another gateway.
+    let is_used = |path: &str| ["gateway.data_dir", "admin.socket", "admin.bind"].contains(&path);
+    let missing = variables::errors_in(&root, is_used);
+    let bind = if missing.is_empty() {
+        bind
+    } else {
+        Err(missing)
     };
     // Without a socket in that folder, the command falls back to a port that any copy may have.
     let has_other_state = super::state_directory(&context)

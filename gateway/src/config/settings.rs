@@ -9,7 +9,9 @@ use serde::Serialize;
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
-use weida_engine::config::{Diagnostics, Location, Section, is_secret, mask_query, mask_urls};
+use weida_engine::config::{
+    Diagnostics, Location, Section, is_secret, mask_query, mask_urls, whole_variable,
+};
 
 /// The text that is shown in place of a secret.
 pub const REDACTED: &str = "<redacted>";
@@ -51,8 +53,8 @@ pub struct Setting {
     pub value: serde_json::Value,
     /// `FILE:LINE`, or `$NAME` for an environment variable.
     pub origin: String,
-    /// A salted digest of the value, if part of the value is redacted. Used to detect a changed
-    /// secret.
+    /// A salted digest of the value, if part of it is redacted or comes from a variable. Used to
+    /// detect a change there.
     #[serde(skip)]
     secret: Option<[u8; 32]>,
     #[serde(skip)]
@@ -81,19 +83,20 @@ pub struct Change {
 
 impl Settings {
     pub(super) fn from_root(root: &Section) -> Self {
-        let setting = |(location, written): (Location, Json)| {
+        let setting = |((location, written), (_, expanded)): ((Location, Json), (_, Json))| {
             let path = location.path().to_owned();
             let key = path.rsplit('.').next().unwrap_or_default();
             // The entries of a table such as `lookup.tokens` are named after devices.
             let (_, entry) = path.split_once(".lookup.").unwrap_or_default();
             let value = match (key, written.as_str()) {
+                (_, Some(text)) if whole_variable(text).is_some() => written.clone(),
                 _ if is_secret(key) || entry.split('.').any(is_secret) => REDACTED.into(),
                 // These are names, even if they look like URLs.
                 ("issuer" | "audience", _) => written.clone(),
                 ("path", Some(path)) => mask_query(path).into(),
                 _ => masked(&written),
             };
-            let secret = (value != written).then(|| digest(written.to_string()));
+            let secret = (value != expanded).then(|| digest(expanded.to_string()));
             Setting {
                 path,
                 value,
@@ -102,7 +105,8 @@ impl Settings {
                 location,
             }
         };
-        Self(root.values().into_iter().map(setting).collect())
+        let values = root.written_values().into_iter().zip(root.values());
+        Self(values.map(setting).collect())
     }
 
     /// Rebuilds the settings of another process from triples of path, value and origin.

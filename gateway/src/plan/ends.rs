@@ -271,7 +271,7 @@ pub(super) fn destination_label(to: &AnyEnd, address: Option<&str>) -> String {
         Some((key, address)) => format!("{key} {address}"),
         None => format!("{} {}", to.adapter.role.as_str(), to.instance),
     }];
-    let table = to.section.to_json();
+    let table = to.section.to_written_json();
     for key in ["exchange", "queue", "address", "stream", "bucket", "table"] {
         let name = table[key].as_str().filter(|name| !name.is_empty());
         parts.extend(name.map(|name| format!("{key} {name}")));

@@ -1,6 +1,7 @@
 //! Shows what a route's destination gets for a message. Taps and route tests share it.
 
 use weida_engine::adapter::{Preview, SinkCaps};
+use weida_engine::conceal;
 use weida_engine::message::cloud_events::Binding;
 use weida_engine::{Envelope, Headers, NameRejected, Route};
 
@@ -62,6 +63,9 @@ impl Destination {
             preview.name = mask(name.unwrap_or(STAND_IN));
             preview.request = masked.and_then(|masked| masked.request.as_deref().map(mask));
         }
+        let conceal = |text: &str| conceal::path_variables(text).into_owned();
+        preview.name = conceal(&preview.name);
+        preview.request = preview.request.as_deref().map(conceal);
         Ok(preview)
     }
 

@@ -24,6 +24,15 @@ bind = "127.0.0.1:0"
 auth = ["anonymous"]
 "##;
 
+/// Returns the configuration of a recipe in the cookbook.
+pub(crate) fn recipe(title: &str) -> String {
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cookbook.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let (_, section) = page.split_once(&format!("\n## {title}\n")).unwrap();
+    let (_, block) = section.split_once("```toml\n").unwrap();
+    block.split_once("```").unwrap().0.to_owned()
+}
+
 #[track_caller]
 pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     let holds = poll_blocking(TIMEOUT, || condition().then_some(()));
@@ -222,6 +231,22 @@ impl MqttStream {
     /// Publishes to `t` with QoS 1.
     pub(crate) fn publish(&mut self) {
         self.send(0x32, b"\0\x01t\0\x01\0x");
+    }
+
+    /// Publishes a retained message with QoS 0.
+    pub(crate) fn publish_retained(&mut self, topic: &str, payload: &str) {
+        let length = [0, topic.len() as u8];
+        self.send(
+            0x31,
+            &[&length, topic.as_bytes(), &[0], payload.as_bytes()].concat(),
+        );
+    }
+
+    /// Subscribes with QoS 0.
+    pub(crate) fn subscribe(&mut self, filter: &str) {
+        let head = [0, 1, 0, 0, filter.len() as u8];
+        self.send(0x82, &[&head, filter.as_bytes(), &[0]].concat());
+        self.receive(0x90);
     }
 
     pub(crate) fn ping(&mut self) {

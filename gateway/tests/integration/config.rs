@@ -19,3 +19,4 @@ mod reference_pages;
 mod rules;
 mod sockets;
 mod terms;
+mod variables;

@@ -470,6 +470,10 @@ fn cookbook_recipes_are_valid() {
         let (title, _) = recipe.split_once('\n').unwrap();
         for rest in recipe.split("```toml\n").skip(1) {
             let (text, _) = rest.split_once("```").unwrap();
+            // `running/variables.rs` checks this one, with its environment.
+            if text.contains("${SITE_ID}") {
+                continue;
+            }
             let found = diagnostics_for(folder.path(), text);
             // W013 is expected, because the worker of the RabbitMQ recipe reports `processed`.
             let codes = codes_of(&found);

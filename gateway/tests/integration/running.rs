@@ -25,3 +25,4 @@ mod storage;
 mod store_commands;
 mod unattended;
 mod unmatched;
+mod variables;

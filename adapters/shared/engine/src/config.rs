@@ -34,6 +34,7 @@ pub mod backoff;
 mod de;
 mod diagnostics;
 mod document;
+mod expand;
 pub mod files;
 pub mod hints;
 mod key_order;
@@ -50,6 +51,7 @@ mod tests;
 mod tree;
 mod units;
 mod values;
+mod variables;
 
 use std::fmt::Debug;
 
@@ -74,6 +76,7 @@ pub use units::{
 pub use values::{
     Alpn, Count, Empty, FilePath, OneOrMany, Parsed, PerSecond, Ratio, Size, Time, list_help,
 };
+pub use variables::{StringKind, escape_variables, whole_variable};
 
 /// A configuration table. A reload compares the old and the new value to find what changed.
 pub trait Config:

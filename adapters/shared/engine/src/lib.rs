@@ -51,6 +51,7 @@ pub mod access;
 pub mod adapter;
 #[cfg(feature = "cluster")]
 pub mod cluster;
+pub mod conceal;
 pub mod config;
 pub mod dyn_eq;
 pub mod engine;

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use url::{Host, ParseError, Url};
+use weida_engine::conceal;
 
 /// All but the unreserved characters (RFC 3986 §2.3).
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -313,7 +314,7 @@ impl fmt::Display for BrokerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}", self.scheme, self.authority())?;
         if let Some(target) = &self.websocket {
-            return f.write_str(target.path());
+            return f.write_str(&conceal::path_variables(target.path()));
         }
         if !self.path.is_empty() {
             f.write_str("/")?;

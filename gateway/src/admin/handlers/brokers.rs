@@ -7,7 +7,6 @@ use axum::{Extension, Json};
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_engine::config::mask_urls;
 
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
@@ -74,7 +73,11 @@ fn configured_url(state: &GatewayState, broker: &BrokerSnapshot) -> Option<Strin
     }
     let config = state.config()?;
     let instance = config.brokers().find(|table| table.name == broker.name)?;
-    let urls = Vec::from_iter(instance.broker()?.url.iter().map(|url| mask_urls(url)));
+    let url = &instance.section.to_written_json()["url"];
+    let urls = url
+        .as_array()
+        .map_or_else(|| std::slice::from_ref(url), Vec::as_slice);
+    let urls = Vec::from_iter(urls.iter().filter_map(|url| url.as_str()));
     Some(urls.join(", "))
 }
 

@@ -3,6 +3,7 @@
 
 use futures_util::future::join_all;
 use weida_engine::adapter::{AnySpec, ProbeResult, RoleKind};
+use weida_engine::conceal::path_variables;
 
 use crate::cli::{Exit, run, terminal};
 use crate::config::Config;
@@ -72,9 +73,9 @@ fn report(spec: &AnySpec, mut results: Vec<ProbeResult>) -> Exit {
             None => name.clone(),
         };
         code = code.max(match result {
-            Ok(summary) => terminal::out(format!("{subject}: {summary}")),
+            Ok(summary) => terminal::out(format!("{subject}: {}", path_variables(&summary))),
             Err(error) => {
-                terminal::fail_with(format!("{subject}: {}", error.message));
+                terminal::fail_with(format!("{subject}: {}", path_variables(&error.message)));
                 if let Some(help) = &error.help {
                     terminal::note(format!("  help: {}", crate::hints::complete(help)));
                 }

@@ -57,23 +57,6 @@ fn damaged_id_stops_the_start_and_is_never_replaced() {
 }
 
 #[test]
-fn variable_in_an_address_is_refused_with_the_supported_way() {
-    let broker = "[[broker]]\nname = 'my-plant'\nurl = 'mqtt://${HOST}'";
-    let route = "[[route]]\nname = 'up'\nfrom = { listener = 'mqtt', topic = 't' }\n\
-                 to.weida = 'weida://${HUB}/up'";
-    for (table, variable) in [
-        (broker, "WEIDA_GATEWAY__BROKER__MY_PLANT__URL"),
-        (route, "WEIDA_GATEWAY__ROUTE__UP__TO__WEIDA"),
-    ] {
-        let gateway = BlockingGateway::new(&format!("{MQTT}{table}"));
-        let output = gateway.command("check").output().unwrap();
-        assert_eq!(output.status.code(), Some(3));
-        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(text.contains(variable), "{text}");
-    }
-}
-
-#[test]
 fn messages_at_qos_0_are_retained_and_spooled_without_a_sync_each() {
     const MESSAGES: u32 = 20;
     const TABLES: &str = "\

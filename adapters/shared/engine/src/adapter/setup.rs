@@ -1,5 +1,7 @@
 //! Broker descriptions that the `init` and `bridge` commands use to generate a configuration.
 
+use crate::config::escape_variables;
+
 /// The description of a kind of broker, for the commands that generate a configuration.
 #[derive(Debug)]
 pub struct BrokerSetup {
@@ -238,7 +240,7 @@ pub fn shell_word(text: &str) -> String {
     }
 }
 
-/// Quotes `text` as a TOML string on one line.
+/// Quotes `text` as a TOML string on one line, in which no variable is expanded.
 #[must_use]
 pub fn toml_string(text: &str) -> String {
     let escape = |symbol: char| match symbol {
@@ -246,5 +248,6 @@ pub fn toml_string(text: &str) -> String {
         _ if symbol.is_control() => format!("\\u{:04X}", u32::from(symbol)),
         _ => symbol.to_string(),
     };
+    let text = escape_variables(text);
     format!("\"{}\"", text.chars().map(escape).collect::<String>())
 }

@@ -169,7 +169,7 @@ impl Excerpt {
 
 impl Diagnostic {
     fn new(code: &'static str, severity: Severity, at: &Location, texts: [String; 2]) -> Self {
-        let [message, help] = texts;
+        let [message, help] = texts.map(|text| at.origin.conceal(text));
         let (file, line, excerpt) = match &at.origin {
             Origin::Span(file, span) => {
                 let excerpt = Excerpt::new(file, span, at.secret);

@@ -1,20 +1,23 @@
 //! Merges configuration files and environment overrides into one tree.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use toml::de::DeTable;
 use weida_core::text_file;
 
+use super::expand::Expander;
 use super::tree::{Entry, Node, Origin, SourceFile, Table, Value, join};
-use super::{Diagnostics, Location, Section};
+use super::variables::{Expansions, StringKind};
+use super::{Context, Diagnostics, Location, Section};
 use crate::report;
 
 /// A configuration that is being assembled.
 #[derive(Debug)]
 pub struct Document {
     root: Section,
-    files: usize,
+    files: Vec<Arc<SourceFile>>,
 }
 
 impl Document {
@@ -25,7 +28,8 @@ impl Document {
             origin: Origin::File(main_file.display().to_string().into()),
             ..Section::default()
         };
-        Self { root, files: 0 }
+        let files = Vec::new();
+        Self { root, files }
     }
 
     /// Returns the top-level table.
@@ -38,8 +42,9 @@ impl Document {
     /// files set is an error. After a syntax error (E002), the readable part is still added.
     pub fn add_file(&mut self, path: &Path, bytes: &[u8], out: &mut Diagnostics) {
         let (text, has_invalid_bytes) = text_file::decode_lossy(bytes);
-        let file = SourceFile::new(path.display().to_string(), text.into_owned(), self.files);
-        self.files += 1;
+        let name = path.display().to_string();
+        let file = SourceFile::new(name, text.into_owned(), self.files.len());
+        self.files.push(Arc::clone(&file));
         let at = |span| Location::new(&Origin::Span(Arc::clone(&file), span), String::new());
         // TOML allows no other encoding in comments either.
         if has_invalid_bytes && let Some(offset) = file.text.find(char::REPLACEMENT_CHARACTER) {
@@ -54,6 +59,24 @@ impl Document {
         }
         let table = Table::from_toml(table.get_ref(), &file);
         merge(Arc::make_mut(&mut self.root.table), &table, "", out);
+    }
+
+    /// Replaces `${NAME}` in the strings of the files. Call this once, after the last file and before
+    /// the overrides. [`Section::check_variables`] reports the problems.
+    ///
+    /// `kind_of` gets the keys that lead to a string, without the names of the tables in arrays.
+    pub fn expand_variables(&mut self, context: &Context, kind_of: fn(&[&str]) -> StringKind) {
+        let mut expander = Expander {
+            context,
+            kind_of,
+            keys: Vec::new(),
+            found: BTreeMap::new(),
+        };
+        expander.table(Arc::make_mut(&mut self.root.table));
+        let expansions = Arc::new(Expansions::new(expander.found));
+        for file in &self.files {
+            file.expansions.get_or_init(|| Arc::clone(&expansions));
+        }
     }
 
     /// Sets a key from the environment variable `variable`.

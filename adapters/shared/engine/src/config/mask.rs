@@ -4,6 +4,8 @@
 
 use std::ops::Range;
 
+use super::variables::{tokens, whole_variable};
+
 const SECRET_SUFFIXES: [&str; 7] = [
     "password",
     "passwd",
@@ -59,7 +61,7 @@ pub fn redact<'a>(text: &str, secrets: impl IntoIterator<Item = &'a str>) -> Str
 }
 
 /// Hides the password of every URL in `text`, the path and query of an HTTP URL, and the query of a
-/// WebSocket URL. [Public parameters](is_public_parameter) stay.
+/// WebSocket URL. [Public parameters](is_public_parameter) and `${NAME}` stay.
 #[must_use]
 pub fn mask_urls(text: &str) -> String {
     let mut chars: Vec<char> = text.chars().collect();
@@ -83,7 +85,20 @@ pub fn mask_urls(text: &str) -> String {
             *symbol = shown;
         }
     }
-    chars.into_iter().collect()
+    with_variables(text, &chars)
+}
+
+/// Returns `masked`, in which each `${NAME}` of `text` is visible again.
+fn with_variables(text: &str, masked: &[char]) -> String {
+    let mut masked = masked.iter();
+    let mut result = String::with_capacity(text.len());
+    for (_, spelling) in tokens(text) {
+        let is_variable = whole_variable(spelling).is_some();
+        for (original, shown) in spelling.chars().zip(&mut masked) {
+            result.push(if is_variable { original } else { *shown });
+        }
+    }
+    result
 }
 
 /// Hides a path and its query, except the public parameters and the separators around them.
@@ -104,7 +119,7 @@ fn mask_target(target: &str) -> String {
 }
 
 /// Hides the query in the value of a `path` key, except the public parameters and those whose value
-/// is one placeholder. A `?` in a placeholder does not start a query.
+/// is one placeholder or variable. A `?` in a placeholder does not start a query.
 ///
 /// ```
 /// use weida_engine::config::mask_query;
@@ -122,7 +137,7 @@ pub fn mask_query(path: &str) -> String {
         let is_placeholder = value.starts_with('{')
             && !value.starts_with("{{")
             && value.find('}') == Some(value.len() - 1);
-        if is_placeholder || is_public_parameter(parameter) {
+        if is_placeholder || whole_variable(value).is_some() || is_public_parameter(parameter) {
             parameter
         } else {
             "***"
@@ -172,7 +187,7 @@ pub(super) fn mask_line(line: &str) -> String {
             chars[value].fill('*');
         }
     }
-    chars.into_iter().collect()
+    with_variables(line, &chars)
 }
 
 /// Finds a value up to its closing quote, or to the end of a line that lacks the quote.

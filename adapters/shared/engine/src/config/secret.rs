@@ -17,6 +17,7 @@ use zeroize::Zeroizing;
 
 use super::mask::{is_variable_name, redact};
 use super::tree::{Entry, join};
+use super::variables::whole_variable;
 use super::{Context, Diagnostics, Location, MIB, files};
 use crate::report;
 
@@ -54,8 +55,8 @@ fn register(text: Zeroizing<String>) -> SecretText {
 
 /// A password, token or key. It is never printed, and is wiped when dropped.
 ///
-/// A field `password` of this type accepts the keys `password_env`, `password_file` and, if
-/// inline secrets are allowed, `password`. Log in with [`current`](Self::current), so that another
+/// A field `password` of this type accepts `password_env`, `password_file`, `password = "${NAME}"`
+/// and, if inline secrets are allowed, any other `password`. Log in with [`current`](Self::current), so that another
 /// program can renew the file while the gateway runs.
 #[derive(Clone)]
 pub struct Secret {
@@ -285,7 +286,13 @@ pub(super) fn resolve(
     }
     let text = entry.node.text()?;
     let value = Location::new(&entry.node.origin, key.path.clone());
-    match entry.key.strip_prefix(name) {
+    let expansion = entry.node.origin.expansion();
+    let variable = expansion.and_then(|expansion| whole_variable(&expansion.written));
+    let (form, text) = match variable {
+        Some(variable) if entry.key == name => (Some("_env"), variable),
+        _ => (entry.key.strip_prefix(name), text),
+    };
+    match form {
         Some("_env") => {
             let content = context.raw_variable(text);
             let problem = match content.map(|content| parse(content.as_encoded_bytes())) {

@@ -41,7 +41,8 @@ impl Context {
         value.filter(|value| !value.is_empty())
     }
 
-    /// Resolves a path. A leading `${CREDENTIALS_DIRECTORY}` is the only variable that is expanded.
+    /// Resolves a path. It may start with `${CREDENTIALS_DIRECTORY}` even in an override, whose other
+    /// variables are not expanded.
     pub(super) fn resolve(&self, path: &Path) -> PathBuf {
         if let Ok(rest) = path.strip_prefix("${CREDENTIALS_DIRECTORY}")
             && let Some(folder) = self.variable("CREDENTIALS_DIRECTORY")
@@ -332,27 +333,48 @@ impl Section {
         Value::Table(Arc::clone(&self.table)).to_json(true)
     }
 
+    /// Like [`to_json`](Self::to_json), with `${NAME}` in place of the values of variables.
+    #[must_use]
+    pub fn to_written_json(&self) -> serde_json::Value {
+        Value::Table(Arc::new(self.table.as_written())).to_json(true)
+    }
+
+    /// Like [`values`](Self::values), with `${NAME}` in place of the values of variables.
+    #[must_use]
+    pub fn written_values(&self) -> Vec<(Location, serde_json::Value)> {
+        values(&self.table, &self.path, |node| {
+            node.as_written().value.to_json(false)
+        })
+    }
+
     /// Lists every value that is not a table, with its location. Secrets are not hidden.
     #[must_use]
     pub fn values(&self) -> Vec<(Location, serde_json::Value)> {
-        values(&self.table, &self.path)
+        values(&self.table, &self.path, |node| node.value.to_json(false))
     }
 }
 
-fn values(table: &Table, path: &str) -> Vec<(Location, serde_json::Value)> {
+fn values(
+    table: &Table,
+    path: &str,
+    to_json: fn(&Node) -> serde_json::Value,
+) -> Vec<(Location, serde_json::Value)> {
     let mut found = Vec::new();
     for entry in &table.entries {
         let path = join(path, &entry.key);
         let items = entry.node.items();
         if let Some(inner) = entry.node.table() {
-            found.extend(values(inner, &path));
+            found.extend(values(inner, &path, to_json));
         } else if !items.is_empty() && entry.node.tables().count() == items.len() {
             for (index, inner) in entry.node.tables().enumerate() {
-                found.extend(values(inner, &join(&path, &items[index].label(index))));
+                found.extend(values(
+                    inner,
+                    &join(&path, &items[index].label(index)),
+                    to_json,
+                ));
             }
         } else {
-            let json = entry.node.value.to_json(false);
-            found.push((Location::new(&entry.origin, path), json));
+            found.push((Location::new(&entry.origin, path), to_json(&entry.node)));
         }
     }
     found

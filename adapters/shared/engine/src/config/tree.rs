@@ -2,12 +2,13 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::mask::{is_secret, mask_query, mask_urls};
+use super::variables::{Expansion, Expansions, whole_variable};
 
 /// The text of one configuration file.
 pub(super) struct SourceFile {
@@ -16,6 +17,8 @@ pub(super) struct SourceFile {
     /// The position of the file among those that were read.
     index: usize,
     line_starts: Vec<usize>,
+    /// The variables of all files, once they are expanded.
+    pub(super) expansions: OnceLock<Arc<Expansions>>,
 }
 
 impl SourceFile {
@@ -27,6 +30,7 @@ impl SourceFile {
             text,
             index,
             line_starts,
+            expansions: OnceLock::new(),
         })
     }
 
@@ -60,6 +64,28 @@ pub(super) enum Origin {
 impl Origin {
     pub(super) fn is_env(&self) -> bool {
         matches!(self, Self::Env(_))
+    }
+
+    /// Returns the string that starts here, if it has variables.
+    pub(super) fn expansion(&self) -> Option<&Expansion> {
+        match self {
+            Self::Span(file, _) => file.expansions.get()?.get(self.order()),
+            Self::Env(_) | Self::File(_) | Self::Unknown => None,
+        }
+    }
+
+    /// Replaces the values of variables with `${NAME}` in a diagnostic about this position.
+    pub(super) fn conceal(&self, text: String) -> String {
+        let Self::Span(file, span) = self else {
+            return text;
+        };
+        let Some(expansions) = file.expansions.get() else {
+            return text;
+        };
+        let (number, start) = file.line(span.start);
+        let end = file.line_starts.get(number).copied();
+        let end = end.unwrap_or(file.text.len()).max(span.end);
+        expansions.conceal(&text, (file.index, start + 1)..=(file.index, end))
     }
 
     /// Returns a key that sorts origins in reading order.
@@ -116,6 +142,18 @@ impl Node {
             Value::Text(text) => Some(text),
             _ => None,
         }
+    }
+
+    /// Returns a copy with `${NAME}` in place of the values of variables.
+    pub(super) fn as_written(&self) -> Self {
+        let value = match (&self.value, self.origin.expansion()) {
+            (Value::Text(_), Some(expansion)) => Value::Text(expansion.written.clone()),
+            (Value::Array(items), _) => Value::Array(items.iter().map(Self::as_written).collect()),
+            (Value::Table(table), _) => Value::Table(Arc::new(table.as_written())),
+            (other, _) => other.clone(),
+        };
+        let origin = self.origin.clone();
+        Self { value, origin }
     }
 
     /// Returns the items of an array, or else the node itself.
@@ -192,6 +230,7 @@ impl Value {
         let item = |node: &Node| node.value.to_json(masked);
         let member = |entry: &Entry| {
             let value = match entry.node.text() {
+                Some(text) if whole_variable(text).is_some() => text.into(),
                 _ if masked && is_secret(&entry.key) => "***".into(),
                 Some(path) if masked && entry.key == "path" => mask_query(path).into(),
                 _ => item(&entry.node),
@@ -231,6 +270,17 @@ impl Table {
         });
         let mut entries: Vec<Entry> = entries.collect();
         entries.sort_by_key(|entry| entry.origin.order());
+        Self { entries }
+    }
+
+    /// See [`Node::as_written`].
+    pub(super) fn as_written(&self) -> Self {
+        let entries = self.entries.iter().map(|entry| Entry {
+            key: entry.key.clone(),
+            origin: entry.origin.clone(),
+            node: entry.node.as_written(),
+        });
+        let entries = entries.collect();
         Self { entries }
     }
 

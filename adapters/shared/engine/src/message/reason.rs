@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::ops::Deref;
 
+use crate::conceal;
+
 /// A description of a failure for operators, and what to do about it if that is known.
 ///
 /// The text names the object and quotes the peer. The code that creates a reason chooses its remedy
@@ -63,8 +65,8 @@ impl Reason {
     #[must_use]
     pub fn map_text(&self, describe: impl FnOnce(&str) -> String) -> Self {
         Self {
-            text: describe(&self.text).into(),
             remedy: self.remedy.clone(),
+            ..describe(&self.text).into()
         }
     }
 
@@ -101,8 +103,12 @@ impl From<&'static str> for Reason {
     }
 }
 
+/// [Conceals](conceal::path_variables) the values of variables that may be tokens.
 impl From<String> for Reason {
-    fn from(text: String) -> Self {
+    fn from(mut text: String) -> Self {
+        if let Cow::Owned(concealed) = conceal::path_variables(&text) {
+            text = concealed;
+        }
         Self {
             text: text.into(),
             remedy: None,
