@@ -29,6 +29,8 @@ pub fn adapters() -> Vec<AnyAdapter> {
         weida_kafka::adapters,
         #[cfg(feature = "postgres")]
         weida_postgres::adapters,
+        #[cfg(feature = "file")]
+        weida_file::adapters,
         #[cfg(feature = "weida")]
         weida_native::adapters,
     ];

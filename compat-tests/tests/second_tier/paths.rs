@@ -146,6 +146,7 @@ async fn recipes_of_the_cookbook() {
         "postgres",
         "elasticsearch",
         "weida://",
+        "file://",
         "${SITE_ID}",
         "descriptor_file",
         "reply.to",

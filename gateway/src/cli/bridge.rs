@@ -60,13 +60,14 @@ pub(super) struct Arguments {
     /// User name at the source. The password comes from the variable `WEIDA_FROM_PASSWORD`.
     #[arg(long, value_name = "NAME")]
     from_user: Option<String>,
-    /// Broker to write to, in the same form as --from, or an `http://` or `https://` URL to post
-    /// each message to. A weida URL names a puller. A path such as `/plant` is served to weida
-    /// subscribers.
+    /// Broker to write to, in the same form as --from, an `http://` or `https://` URL to post each
+    /// message to, or `file:///FOLDER`. A weida URL names a puller. A path such as `/plant` is served
+    /// to weida subscribers.
     #[arg(long, value_name = "URL")]
     to: String,
     /// Topic to publish to. `{topic}` stands for the message's own topic, which is the default.
-    /// For HTTP, a path to append to the URL, such as `/{topic}`.
+    /// For HTTP, a path to append to the URL, such as `/{topic}`. For a folder, the file in it, by
+    /// default `{date}.jsonl`.
     #[arg(long, value_name = "TEMPLATE")]
     to_topic: Option<String>,
     /// Queue to write to, or an address that starts with `/`. A missing queue is created if the

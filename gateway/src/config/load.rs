@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use weida_engine::adapter::{AnyAdapter, GatewaySettings, RouteEnd};
+use weida_engine::adapter::{AnyAdapter, Folders, GatewaySettings, RouteEnd, StoreFolder};
 use weida_engine::config::files::{FileSnapshot, committed, lock_for_reading};
 use weida_engine::config::{Context, Diagnostic, Diagnostics, Document, MIB, Secret, Section};
 use weida_engine::report;
@@ -300,6 +300,14 @@ fn build(root: &Section, input: &ConfigInput, files: ConfigFiles, out: &mut Diag
         identity: process::identity(&root, &gateway.data_dir, out),
         link: peers::link(&root, out),
         peers: peers::read(&root, out),
+        folders: Folders {
+            data: gateway.data_dir.clone(),
+            store: (store.engine != StoreEngine::Memory).then(|| StoreFolder {
+                path: store.path.clone(),
+                max_bytes: store.max_bytes,
+                min_free_bytes: store.min_free_disk,
+            }),
+        },
     });
 
     let (mut instances, names) = instances::read(&root, &input.adapters, &settings, out);

@@ -3,6 +3,7 @@
 mod brokers;
 mod clients;
 mod expressions;
+mod files;
 mod first_mistakes;
 mod history;
 mod http;

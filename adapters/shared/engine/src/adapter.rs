@@ -73,9 +73,9 @@ pub use self::queues::{
 pub use self::reloads::Reloads;
 pub use self::retirement::{Retirement, RetirementProgress};
 pub use self::spec::{
-    ComponentSpec, EndContext, EndScope, GatewaySettings, HeaderChanges, Instance,
+    ComponentSpec, EndContext, EndScope, Folders, GatewaySettings, HeaderChanges, Instance,
     ListenerAddresses, LossPolicy, PEER_WRITER_PREFIX, RETURN_SUFFIX, Role, RoleKind, RouteEndSpec,
-    RouteSpec,
+    RouteSpec, StoreFolder,
 };
 pub use self::stats::{DeliveryReports, LoopKind, RouteStats, TopicSampler};
 #[cfg(feature = "cluster")]

@@ -288,6 +288,20 @@ impl WebSocketSyntax {
 }
 
 impl BrokerUrl {
+    /// Creates the address of a destination on this machine, which has a path but no host or port.
+    #[must_use]
+    pub fn local(scheme: &'static str, path: &str) -> Self {
+        Self {
+            scheme,
+            host: Box::default(),
+            port: 0,
+            tls: false,
+            path: path.trim_start_matches('/').into(),
+            websocket: None,
+            configured_host: None,
+        }
+    }
+
     /// Returns `host:port`, with brackets around an IPv6 address.
     pub(crate) fn authority(&self) -> String {
         if self.host.contains(':') {
@@ -312,6 +326,9 @@ impl BrokerUrl {
 
 impl fmt::Display for BrokerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.host.is_empty() {
+            return write!(f, "{}:///{}", self.scheme, self.path);
+        }
         write!(f, "{}://{}", self.scheme, self.authority())?;
         if let Some(target) = &self.websocket {
             return f.write_str(&conceal::path_variables(target.path()));

@@ -30,6 +30,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "weida-postgres",
         &["weida-engine", "weida-net", "weida-time"],
     ),
+    ("weida-file", &["weida-engine", "weida-net"]),
     ("weida-zmq", &["weida-core", "weida-engine"]),
     // The only adapter that may depend on the runtime.
     (
@@ -53,6 +54,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "weida-login",
             "weida-cluster",
             "weida-expr",
+            "weida-file",
             "weida-http",
             "weida-kafka",
             "weida-mqtt",

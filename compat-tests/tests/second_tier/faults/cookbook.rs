@@ -345,6 +345,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| !text.contains("descriptor_file"))
         // This one needs JSON too. `gateway/tests/integration/running/polling.rs` runs it.
         .filter(|text| !text.contains("inventory.example"))
+        // `gateway/tests/integration/running/files.rs` runs this one.
+        .filter(|text| !text.contains("file:///"))
         // `gateway/tests/integration/running/variables.rs` runs this one.
         .filter(|text| !text.contains("${SITE_ID}"))
         // `compat-tests/tests/second_tier/java/brokers.rs` runs these.

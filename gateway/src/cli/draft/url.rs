@@ -74,6 +74,18 @@ impl UrlArgument {
         };
         let found = crate::registry::adapters().into_iter().find_map(find);
         let (protocol, setup, scheme) = found.ok_or(UrlError::Scheme)?;
+        // A destination without a port is on this machine. Its adapter validates the address.
+        if setup.is_destination_only() && scheme.port.is_none() {
+            let (_, path) = text.split_once("://").ok_or(UrlError::Form)?;
+            let url = Self {
+                protocol,
+                setup,
+                scheme,
+                server: BrokerUrl::local(scheme.written, ""),
+                path: path.to_owned(),
+            };
+            return Ok((url, Login::default()));
+        }
         // The path and query of a destination may contain `@`. Its adapter validates them.
         let (text, resource) = if setup.is_destination_only() {
             split_url(text)
@@ -181,7 +193,7 @@ impl UrlArgument {
         } else {
             format!("{}://{}", self.scheme.written, self.server.host)
         };
-        if self.scheme.port != Some(self.server.port) {
+        if self.scheme.port.unwrap_or(0) != self.server.port {
             text += &format!(":{}", self.server.port);
         }
         text + &self.path

@@ -133,6 +133,27 @@ async fn assert_prints(process: &Process, text: &str) {
     );
 }
 
+#[cfg(feature = "file")]
+#[tokio::test(flavor = "multi_thread")]
+async fn bridge_writes_files() {
+    let broker = Broker::start().await;
+    let state = tempfile::tempdir().unwrap();
+    let arguments = format!(
+        "--from mqtt://{} --topic in/+ --to file://{} --to-topic {{1}}.jsonl",
+        broker.public,
+        state.path().display()
+    );
+    let _bridge = start_bridge(state.path(), &arguments).await;
+    broker.wait_for_filters(1).await;
+    let mut publisher = broker.client().await;
+    send(&mut publisher, 0x30, b"\x00\x04in/a21.5").await;
+    let read = || async {
+        let text = std::fs::read_to_string(state.path().join("a.jsonl")).ok();
+        text.filter(|text| text.ends_with("\"payload\":21.5}\n"))
+    };
+    assert!(eventually_some(read, TIMEOUT).await.is_some());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
     let broker = Broker::start().await;

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,6 +90,37 @@ pub struct GatewaySettings {
     pub link: LinkSettings,
     /// `[[peer]]`.
     pub peers: Vec<NamedPeer>,
+    /// The places of the gateway's own files.
+    pub folders: Folders,
+}
+
+/// The places of the gateway's own files, for an adapter that writes to a disk.
+///
+/// All values compare equal, so that no component restarts because of them. Only the store's limit
+/// can change in a reload, and [`Store::space`](crate::Store::space) has the current one.
+#[derive(Debug, Clone, Default)]
+pub struct Folders {
+    /// `gateway.data_dir`.
+    pub data: PathBuf,
+    /// The store, unless it is in memory.
+    pub store: Option<StoreFolder>,
+}
+
+impl PartialEq for Folders {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+/// The folder of the store, and what the store needs of its disk.
+#[derive(Debug, Clone)]
+pub struct StoreFolder {
+    /// The folder, which may not exist yet.
+    pub path: PathBuf,
+    /// `store.max_bytes`.
+    pub max_bytes: u64,
+    /// `store.min_free_disk`.
+    pub min_free_bytes: u64,
 }
 
 /// One `[[broker]]` or `[[listener]]` table.

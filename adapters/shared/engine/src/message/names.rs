@@ -77,6 +77,7 @@ pub struct TopicSyntax {
     wildcards_alone: bool,
     wildcards_skip_dollar: bool,
     is_http_path: bool,
+    is_file_path: bool,
     max_bytes: usize,
 }
 
@@ -104,6 +105,7 @@ impl TopicSyntax {
             wildcards_alone: false,
             wildcards_skip_dollar: false,
             is_http_path: false,
+            is_file_path: false,
             max_bytes: usize::MAX,
         }
     }
@@ -141,6 +143,15 @@ impl TopicSyntax {
     #[must_use]
     pub const fn is_http_path(&self) -> bool {
         self.is_http_path
+    }
+
+    /// Marks the names as the paths of files. In a [`Template`], `{topic}` and `{rest}` can then share
+    /// a segment with other text, such as an extension. `{date}` and `{hour}` stay in the name for
+    /// the sink to fill in, so all other braces are escaped.
+    #[must_use]
+    pub const fn file_path(mut self) -> Self {
+        self.is_file_path = true;
+        self.reserve("{}").escape_empty()
     }
 
     /// Returns whether a subscriber to `filter` receives `name`.
@@ -438,10 +449,13 @@ impl TopicSyntax {
 
     fn check_name(&self, name: &str) -> Result<(), NameError> {
         self.check_result(name)?;
-        let separator = 1u128 << self.separator;
+        let mut allowed = 1u128 << self.separator;
+        if self.is_file_path {
+            allowed |= (1 << b'{') | (1 << b'}');
+        }
         match name
             .bytes()
-            .find(|byte| *byte < 128 && (self.reserved & !separator) & (1 << *byte) != 0)
+            .find(|byte| *byte < 128 && (self.reserved & !allowed) & (1 << *byte) != 0)
         {
             Some(byte) => Err(NameError::Reserved { byte }),
             None => Ok(()),

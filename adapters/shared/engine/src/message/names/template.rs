@@ -38,6 +38,7 @@ const EXPRESSION_WORDS: [&str; 14] = [
 /// | `{meta.NAME}` | the first header of that name |
 /// | `{user}` | the authenticated user name |
 /// | `{peer}` | the `[[peer]]` name of the weida peer that sent the message |
+/// | `{date}`, `{hour}` | themselves, in a [file path](TopicSyntax::file_path) |
 /// | `{json.id}` … | the value of an expression, which the route computes |
 /// | `{levels(json.path)}` … | one segment for each part of that value between `/` |
 ///
@@ -140,6 +141,7 @@ impl Template {
             .map(|part| match part {
                 Part::Capture(index) => *index,
                 Part::Literal(_)
+                | Part::Time(_)
                 | Part::Topic
                 | Part::Rest
                 | Part::Header(_)
@@ -290,6 +292,12 @@ impl Template {
                     value.append(captures, &mut decoded)?;
                     self.push_levels(&decoded, &mut out, &mut segments)?;
                 }
+                Segment::Parts(parts) if self.syntax.is_file_path => {
+                    self.separate(&mut out, &mut segments);
+                    for part in parts {
+                        self.push_file_part(part, captures, &mut out)?;
+                    }
+                }
                 Segment::Parts(parts) => {
                     decoded.clear();
                     for part in parts {
@@ -344,7 +352,7 @@ impl Template {
     /// may stay one, except in a path.
     const fn needs_text(&self, part: &Part) -> bool {
         match part {
-            Part::Literal(_) | Part::Topic | Part::Rest => false,
+            Part::Literal(_) | Part::Time(_) | Part::Topic | Part::Rest => false,
             Part::Capture(_) => self.syntax.is_http_path,
             Part::Header(_) | Part::Expression(_) | Part::User | Part::Peer => {
                 !self.syntax.escape_empty
@@ -405,6 +413,27 @@ impl Template {
                 out.push_str("%%");
             }
         }
+    }
+
+    fn push_file_part(
+        &self,
+        part: &Part,
+        captures: &Captures<'_>,
+        out: &mut String,
+    ) -> Result<(), NameError> {
+        let mut text = String::new();
+        part.append(captures, &mut text)?;
+        match part {
+            Part::Time(_) => out.push_str(&text),
+            Part::Topic | Part::Rest => self.push_all(captures, &text, out, &mut 0),
+            Part::Literal(_)
+            | Part::Capture(_)
+            | Part::Header(_)
+            | Part::Expression(_)
+            | Part::User
+            | Part::Peer => self.syntax.encode(&text, out),
+        }
+        Ok(())
     }
 
     fn push_levels(
@@ -671,9 +700,11 @@ impl Segment {
 enum Part {
     /// Literal text in decoded form.
     Literal(Box<str>),
-    /// `{topic}` in the syntax [`TEXT`].
+    /// `{date}` or `{hour}`, with its braces.
+    Time(&'static str),
+    /// `{topic}` in the syntax [`TEXT`], or in a file path.
     Topic,
-    /// `{rest}` in the syntax [`TEXT`].
+    /// `{rest}` in the syntax [`TEXT`], or in a file path.
     Rest,
     Capture(usize),
     Header(Box<str>),
@@ -687,6 +718,7 @@ impl Part {
         let missing = |placeholder| move || NameError::Missing { placeholder };
         match self {
             Self::Literal(text) => out.push_str(text),
+            Self::Time(placeholder) => out.push_str(placeholder),
             Self::Topic => out.push_str(captures.name),
             Self::Rest => out.push_str(captures.rest()?.unwrap_or_default()),
             Self::Capture(index) => captures.single_level_match(*index, out)?,
@@ -767,9 +799,12 @@ impl Parser<'_> {
             self.parts.push(RawPart::MultiSegment("levels(..)", levels));
             return Ok(());
         }
+        let is_file = self.syntax.is_file_path;
         let part = match word {
-            "topic" if is_text => RawPart::Value(Part::Topic),
-            "rest" if is_text => RawPart::Value(Part::Rest),
+            "date" if is_file => RawPart::Value(Part::Time("{date}")),
+            "hour" if is_file => RawPart::Value(Part::Time("{hour}")),
+            "topic" if is_text || is_file => RawPart::Value(Part::Topic),
+            "rest" if is_text || is_file => RawPart::Value(Part::Rest),
             "topic" => RawPart::MultiSegment("topic", Segment::Topic),
             "rest" => RawPart::MultiSegment("rest", Segment::Rest),
             "user" => RawPart::Value(Part::User),

@@ -1,0 +1,161 @@
+//! Tests of appending, repairing and deleting, in temporary folders.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::time::Duration;
+
+use tempfile::TempDir;
+use weida_engine::config::{HOUR, Size, Time};
+
+use super::*;
+use crate::config::Retention;
+
+const LINE: &str = "{\"time\":1}\n";
+
+struct Fixture {
+    dir: TempDir,
+    folder: Folder,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("archive")).unwrap();
+        let folder = Folder::new(&dir.path().join("archive"), &dir.path().join("data"));
+        Self { dir, folder }
+    }
+
+    fn restart(&mut self) {
+        let dir = self.dir.path();
+        self.folder = Folder::new(&dir.join("archive"), &dir.join("data"));
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join("archive").join(name)
+    }
+
+    fn write(&mut self, format: &Format, name: &str, records: &str) -> Result<(), WriteError> {
+        let append = Append {
+            name: name.to_owned(),
+            records: records.into(),
+        };
+        self.folder.write(format, &[append], None).remove(0)
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+}
+
+fn csv(column: &str) -> Format {
+    Format::new(&[(column.to_owned(), String::new())])
+}
+
+#[test]
+fn half_a_record_is_removed_wherever_a_crash_has_cut_it() {
+    for (format, record) in [(Format::JsonLines, LINE), (csv("a"), "\"x\"\"\r\ny\"\r\n")] {
+        let mut fixture = Fixture::new();
+        fixture.write(&format, "a/log", record).unwrap();
+        for cut in 0..record.len() {
+            let whole = fixture.read("a/log");
+            fs::write(fixture.path("a/log"), format!("{whole}{}", &record[..cut])).unwrap();
+            fixture.restart();
+            fixture.write(&format, "a/log", record).unwrap();
+            assert_eq!(fixture.read("a/log"), whole + record);
+        }
+        for name in ["a", "a/log"] {
+            assert_eq!(fixture.path(name).metadata().unwrap().mode() & 0o027, 0);
+        }
+    }
+}
+
+#[test]
+fn other_columns_and_the_unfinished_files_of_others_get_a_successor() {
+    let mut fixture = Fixture::new();
+    fs::write(fixture.path("log.csv"), "a\r\nby hand").unwrap();
+    for (column, record) in [("a", "1\r\n"), ("b", "2\r\n"), ("a", "3\r\n")] {
+        fixture.write(&csv(column), "log.csv", record).unwrap();
+    }
+    assert_eq!(
+        ["log.csv", "log~2.csv", "log~3.csv"].map(|name| fixture.read(name)),
+        ["a\r\nby hand", "a\r\n1\r\n3\r\n", "b\r\n2\r\n"]
+    );
+}
+
+#[test]
+fn moved_file_is_created_again_but_a_missing_folder_is_an_outage() {
+    let mut fixture = Fixture::new();
+    fixture.write(&csv("a"), "log", "1\r\n").unwrap();
+    fs::rename(fixture.path("log"), fixture.path("kept")).unwrap();
+    fixture.write(&csv("a"), "log", "2\r\n").unwrap();
+    let contents = ["kept", "log"].map(|name| fixture.read(name));
+    assert_eq!(contents, ["a\r\n1\r\n", "a\r\n2\r\n"]);
+
+    fs::remove_dir_all(fixture.path("")).unwrap();
+    let result = fixture.write(&csv("a"), "a/log", "3\r\n");
+    assert!(matches!(result, Err(WriteError::Outage(_))), "{result:?}");
+    assert!(!fixture.path("").exists());
+}
+
+#[test]
+fn links_and_taken_names_fail_only_their_own_records() {
+    let mut fixture = Fixture::new();
+    symlink(fixture.dir.path(), fixture.path("up")).unwrap();
+    symlink(fixture.dir.path().join("x"), fixture.path("link")).unwrap();
+    fixture.write(&Format::JsonLines, "a/b", LINE).unwrap();
+    for name in ["up/x", "link", "a", "a/b/c", &"n".repeat(300)] {
+        let result = fixture.write(&Format::JsonLines, name, LINE);
+        assert!(matches!(result, Err(WriteError::Name(_))), "{result:?}");
+    }
+    assert!(!fixture.dir.path().join("x").exists());
+}
+
+#[test]
+fn store_keeps_its_whole_limit_on_a_shared_disk() {
+    let fixture = Fixture::new();
+    let check = |max_bytes| {
+        let store = StoreFolder {
+            path: fixture.dir.path().join("data/store"),
+            max_bytes,
+            min_free_bytes: 0,
+        };
+        fixture.folder.check(1, Some(&store))
+    };
+    check(1).unwrap();
+    assert!(matches!(check(u64::MAX), Err(Outage::ReservedForStore)));
+    assert!(matches!(
+        fixture.folder.check(u64::MAX, None),
+        Err(Outage::Io(_))
+    ));
+}
+
+#[test]
+fn sweep_deletes_only_the_gateways_own_files_oldest_first() {
+    let mut fixture = Fixture::new();
+    let now = SystemTime::now();
+    let kilobyte = LINE.repeat(100);
+    let names = ["foreign", "replaced", "old/1", "2", "3", "4"];
+    fs::write(fixture.path("foreign"), &kilobyte).unwrap();
+    for name in names {
+        fixture.write(&Format::JsonLines, name, &kilobyte).unwrap();
+    }
+    fs::write(fixture.path("replaced"), "{\"time\":2}\n".repeat(1000)).unwrap();
+    for (hours, name) in (0..).zip(names.iter().rev()) {
+        let file = File::open(fixture.path(name)).unwrap();
+        file.set_modified(now - Duration::from_secs(3600 * hours))
+            .unwrap();
+    }
+    fixture.restart();
+    for (max_age, max_bytes, expected) in [
+        (None, None, "foreign replaced old/1 2 3 4"),
+        (Some(Time::new(2 * HOUR)), None, "foreign replaced 2 3 4"),
+        (None, Some(Size::new(2500)), "foreign replaced 3 4"),
+    ] {
+        let limits = Retention { max_age, max_bytes };
+        let now = now - Duration::from_secs(60);
+        fixture.folder.sweep(limits, now).unwrap();
+        let left = names.into_iter().filter(|name| fixture.path(name).exists());
+        assert_eq!(Vec::from_iter(left).join(" "), expected);
+    }
+    assert!(!fixture.path("old").exists());
+}
