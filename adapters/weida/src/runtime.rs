@@ -5,16 +5,13 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use weida::net::GATEWAY_CAPABILITY;
 use weida::{ClientTls, Fingerprint, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
 use weida_engine::ComponentContext;
 use weida_engine::access::auth::DEFAULT_MAX_SESSIONS;
 use weida_engine::adapter::{ComponentError, DrainPhases, GatewaySettings, Peers, Retirement};
 use weida_engine::config::files::read_pem;
 use weida_engine::config::{IdentitySettings, LinkSettings, TrustEntry};
-
-/// The capability value that a gateway announces in its HELLO frame, so that gateways recognize
-/// each other.
-const CAPABILITY: u64 = 0x7767_0002;
 
 /// The runtime and the state that all configurations of the component share.
 pub(crate) struct RuntimeContext {
@@ -73,7 +70,7 @@ impl RuntimeContext {
                 // route's source is acknowledged only after the receipt, and on an ordered route
                 // the next message waits for it too.
                 prompt_receipts: true,
-                private_capability: Some(CAPABILITY),
+                private_capability: Some(GATEWAY_CAPABILITY),
                 capability_idle_timeout: Some(link_timeout(Duration::MAX)),
                 max_connections: DEFAULT_MAX_SESSIONS,
                 max_handshakes: max_handshakes(memory_high),

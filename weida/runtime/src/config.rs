@@ -9,6 +9,9 @@ use crate::quic_config::Handshake;
 use crate::reconnect::{OutboxFull, ReconnectPolicy};
 use crate::resolver::{Discovery, SharedResolver};
 
+/// The [`private_capability`](RuntimeConfig::private_capability) of a gateway.
+pub const GATEWAY_CAPABILITY: u64 = 0x7767_0002;
+
 /// Configuration of a [`Runtime`](crate::Runtime).
 #[derive(Clone, Debug)]
 pub struct RuntimeConfig {

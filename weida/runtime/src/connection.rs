@@ -130,6 +130,8 @@ struct Inner {
     /// Whether both sides listed the same application-defined capability code
     /// (`RuntimeConfig::private_capability`) in their HELLO.
     shares_capability: AtomicBool,
+    /// Whether the peer listed the capability of a gateway in its HELLO.
+    is_peer_gateway: AtomicBool,
     /// Whether a queue consumer has subscribed on this connection.
     has_queue_consumer: AtomicBool,
     phase: watch::Sender<ConnectionPhase>,
@@ -168,6 +170,7 @@ impl Connection {
             latest_segments: OnceLock::new(),
             hello_sent: AtomicBool::new(false),
             shares_capability: AtomicBool::new(false),
+            is_peer_gateway: AtomicBool::new(false),
             has_queue_consumer: AtomicBool::new(false),
             phase: watch::Sender::new(ConnectionPhase::Handshake),
             local_close: OnceLock::new(),
@@ -274,6 +277,11 @@ impl Connection {
     /// (`RuntimeConfig::private_capability`) in their HELLO.
     pub(crate) fn shares_capability(&self) -> bool {
         self.0.shares_capability.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the peer listed the capability of a gateway in its HELLO.
+    pub(crate) fn is_peer_gateway(&self) -> bool {
+        self.0.is_peer_gateway.load(Ordering::Acquire)
     }
 
     /// Returns whether a stream is exempt from the header timeout, because its sender waits for a

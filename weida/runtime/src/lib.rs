@@ -239,7 +239,7 @@ pub mod net {
     pub use weida_core::{Address, DEFAULT_PORT, EndpointAddr, InprocAddr, PipeAddr, UnixAddr};
 
     #[doc(hidden)]
-    pub use crate::config::DialOptions;
+    pub use crate::config::{DialOptions, GATEWAY_CAPABILITY};
     pub use crate::handoff::Handoff;
     pub use crate::listener::{LocalBinding, UnixBinding};
     pub use crate::network::Network;

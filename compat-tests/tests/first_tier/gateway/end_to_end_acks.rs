@@ -11,7 +11,7 @@ use std::time::Duration;
 use weida::{Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::gateway::base_config;
 use weida_testkit::raw_mqtt::{Client, puback, publish};
-use weida_testkit::{Gateway, Process, Ready, Signal, TIMEOUT, bin, free_address};
+use weida_testkit::{Gateway, Process, Ready, Signal, TIMEOUT, bin, free_address, run_command};
 
 const RECEIVED: &str = r#"weida_gateway_route_received_total{route="down"}"#;
 
@@ -206,4 +206,51 @@ async fn command_line_sink_acknowledges_a_default_route() {
         let delivered = r#"weida_gateway_route_delivered_total{route="up"}"#;
         local.wait_for_metric(delivered, 1.0).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn send_command_succeeds_only_if_the_gateway_accepts_the_message() {
+    let mut gateway = Gateway::run(&base_config(
+        "[[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:0'
+        require_client_identity = false
+        [[acl]]\nprincipals = ['anonymous']\nlistener = 'weida'
+        publish = ['/in', '/unrouted', '/stuck']
+        [[route]]\nname = 'in'\nfrom = { weida = '/in' }\nwhen = 'size(topic) > 0'
+        to = { listener = 'mqtt' }
+        [[route]]\nname = 'denied'\nfrom = { weida = '/denied' }\nto = { weida = '/out' }
+        [[route]]\nname = 'stuck'\nfrom = { weida = '/stuck' }\noverflow = 'block'
+        to = { listener = 'mqtt', topic = 'unread' }",
+    ))
+    .await;
+    for (path, seconds, expected, text) in [
+        ("/in", "3600", 0, "accepted"),
+        ("/unrouted", "3600", 4, "check the path"),
+        ("/denied", "3600", 4, "ACL denies"),
+        ("/stuck", "1", 1, "no report within 1 s"),
+    ] {
+        let url = format!("{}{path}", gateway.weida);
+        let arguments = ["send", "--wait-timeout", seconds, "-m", "x", &url];
+        let (code, _, stderr) = run_command(bin("weida").unwrap(), &arguments, b"").await;
+        assert_eq!(code, Some(expected), "{path}: {stderr}");
+        assert!(stderr.contains(text), "{path}: {stderr}");
+    }
+    // A shutdown would wait for the stuck message.
+    gateway.signal(Signal::Kill);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn send_command_needs_no_report_from_the_published_crate() {
+    let runtime = weida_published::Runtime::new(weida_published::RuntimeConfig::default()).unwrap();
+    let listener = runtime.listener();
+    let puller = listener.puller("/in").unwrap();
+    let identity = weida_published::Identity::generate().unwrap();
+    let key = identity.fingerprint().unwrap();
+    let binding = listener.bind_quic("127.0.0.1:0".parse().unwrap(), identity);
+    let binding = binding.await.unwrap();
+    let url = format!("weida://{key}@{}/in", binding.local_addr());
+    let arguments = ["send", "--wait-timeout", "3600", "-m", "x", &url];
+    let receive = async { puller.recv().await.unwrap().collect(8).await.unwrap() };
+    let send = run_command(bin("weida").unwrap(), &arguments, b"");
+    let ((code, _, stderr), payload) = tokio::join!(send, receive);
+    assert_eq!((code, &payload[..]), (Some(0), &b"x"[..]), "{stderr}");
 }

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use weida_broker_published::{Broker, BrokerConfig};
 use weida_published as published;
 use weida_testkit::gateway::base_config;
-use weida_testkit::{Gateway, TIMEOUT, bin, eventually, run_command};
+use weida_testkit::{Gateway, Process, Ready, TIMEOUT, bin, eventually, run_command};
 
 use crate::common::config::TestConfig as _;
 
@@ -246,6 +246,62 @@ async fn consume_command_requeues_the_messages_on_which_its_command_fails() {
     assert!(stderr.contains("requeued"), "{stderr}");
     gateway
         .wait_for_page("/api/v1/queues", "\"messages\":0,", TIMEOUT)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_pipe_costs_only_the_messages_that_it_has_read() {
+    let (gateway, url) = gateway("listener = 'mqtt', topic = '#'").await;
+    let producer = producer(&url).await;
+    for number in 0..20 {
+        producer.send(number.to_string()).await.unwrap();
+    }
+    // The pause would let a pipe fill up.
+    let script = r#""$0" consume "$1" | { read a; read b; sleep 0.3; read c; echo $a $b $c; }"#;
+    let weida = bin("weida").unwrap();
+    let arguments = ["-c", script, weida.to_str().unwrap(), &url];
+    let (_, stdout, stderr) = run_command("/bin/sh", &arguments, b"").await;
+    assert_eq!(stdout, "0 1 2", "{stderr}");
+    gateway
+        .wait_for_page("/api/v1/queues", "\"messages\":17,", TIMEOUT)
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stopped_worker_ends_its_whole_job_which_has_the_whole_payload() {
+    // More than a pipe holds.
+    const BYTES: usize = 200_000;
+    let (gateway, url) = gateway("listener = 'mqtt', topic = '#'").await;
+    producer(&url).await.send(vec![b'x'; BYTES]).await.unwrap();
+    // A child of the job's shell reads the payload only when it is told to stop.
+    let script =
+        r#"sh -c 'trap "wc -c; exit 0" TERM; echo started $$; while :; do sleep 1; done'; :"#;
+    for signal in ["TERM", "KILL"] {
+        let worker = Process::builder(bin("weida").unwrap())
+            .args(["consume", &url, "--exec", script])
+            .ready(Ready::Line("started".to_owned()))
+            .ready_within(TIMEOUT);
+        let mut worker = worker.spawn().await.unwrap();
+        let child = worker.stdout()[0].replace("started ", "");
+        let kill = format!("kill -s {signal} {}", worker.pid());
+        run_command("/bin/sh", &["-c", &kill], b"").await;
+        let status = worker.wait(TIMEOUT).await.unwrap().unwrap();
+        if signal == "TERM" {
+            assert!(status.success());
+            assert!(
+                worker
+                    .wait_for_line(&BYTES.to_string(), TIMEOUT)
+                    .await
+                    .is_some()
+            );
+        }
+        // Nothing may reap an orphan in a container.
+        let state = || std::fs::read_to_string(format!("/proc/{child}/stat")).unwrap_or_default();
+        let has_ended = || state().is_empty() || state().contains(") Z ");
+        assert!(eventually(has_ended, TIMEOUT).await, "{}", state());
+    }
+    gateway
+        .wait_for_page("/api/v1/queues", "\"messages\":1,", TIMEOUT)
         .await;
 }
 

@@ -217,7 +217,8 @@ fn sibling_modules_have_no_import_cycles() {
         module_graph("gateway/src")[&vec!["cli".to_owned()]].contains(&vec!["config".to_owned()])
     );
     let mut found = BTreeMap::new();
-    for directory in libraries() {
+    let command = "weida/runtime/src/bin/weida".to_owned();
+    for directory in libraries().into_iter().chain([command]) {
         found.insert(directory.clone(), cycles(module_graph(&directory)));
     }
     found.retain(|_, cycles| !cycles.is_empty());

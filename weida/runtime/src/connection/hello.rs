@@ -14,7 +14,7 @@ use super::flow_table::{self, FlowTable};
 use super::head::EncodedHead;
 use super::phase::ConnectionPhase;
 use super::{Connection, path_report};
-use crate::config::RuntimeConfig;
+use crate::config::{GATEWAY_CAPABILITY, RuntimeConfig};
 use crate::exec::poll_once;
 use crate::link::{Link, SendError, SendHalf};
 
@@ -134,6 +134,11 @@ pub(crate) fn on_received(connection: &Connection, peer_hello: &Hello) {
                 .0
                 .shares_capability
                 .store(shared, Ordering::Release);
+            let is_gateway = peer_hello.capabilities.contains(&GATEWAY_CAPABILITY);
+            connection
+                .0
+                .is_peer_gateway
+                .store(is_gateway, Ordering::Release);
             apply_negotiated(connection, negotiated);
         }
         Err(error) => connection.negotiation_failed(&error.to_string()),

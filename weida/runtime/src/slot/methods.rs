@@ -66,6 +66,13 @@ macro_rules! impl_client_methods {
             !live.is_empty() && connections.all(|connection| connection.shares_capability())
         }
 
+        /// Returns whether a connected peer has announced that it is a gateway.
+        #[doc(hidden)]
+        pub fn has_gateway_peer(&self) -> bool {
+            let live = self.dialer().live();
+            live.iter().any(|(connection, _)| connection.is_peer_gateway())
+        }
+
         /// Returns statistics for each open connection.
         pub fn connection_stats(&self) -> Vec<$crate::stats::ConnectionStats> {
             self.dialer().stats()

@@ -51,10 +51,9 @@ pub(crate) struct Args {
 pub(crate) enum Command {
     /// Send one message to a puller.
     ///
-    /// Waits for the transport receipt, which means that the peer's transport received every byte.
-    /// The receipt for a small message can arrive before the peer rejects it, so exit code 0 does
-    /// not prove that the path exists or that the message was accepted. Use `--wait` or
-    /// `weida request` if you need a confirmation from the application.
+    /// Fails if the receiver refuses the message or has no endpoint at the path. A gateway must
+    /// report the message as `accepted`. Other receivers need not report: once their transport has
+    /// every byte, they have one second to refuse it. Use `--wait` to require their report.
     #[command(after_help = AFTER_HELP)]
     Send(SendArgs),
     /// Send one request and write the reply to stdout.
@@ -68,9 +67,9 @@ pub(crate) enum Command {
     /// Take messages from a queue, and print them or run a command for each.
     ///
     /// Payloads go to stdout and topics to stderr. A message is acknowledged, which removes it from
-    /// the queue, once it is written. So if a program at the end of a pipe fails, the messages that
-    /// the pipe has buffered are lost; use `--exec` instead. To put a message into a queue, use
-    /// `weida request`.
+    /// the queue, once it is written. A pipe gets one message at a time, which is acknowledged once
+    /// the next program has read it. With `--exec`, it is acknowledged only after the command has
+    /// succeeded. To put a message into a queue, use `weida request`.
     #[command(after_help = AFTER_HELP)]
     Consume(ConsumeArgs),
     /// Receive the latest message of each topic from a radio (lossy publisher).
@@ -164,10 +163,11 @@ pub(crate) struct MessageArgs {
 pub(crate) struct SendArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
-    /// Also wait for the receiving application, such as a gateway, to acknowledge at this level.
+    /// Fail unless the receiving application acknowledges at this level. For a gateway, the default
+    /// is `accepted`.
     #[arg(long, value_enum, value_name = "LEVEL")]
     pub(crate) wait: Option<AckLevel>,
-    /// Timeout for `--wait` in seconds. Exits with 1; the message may still be delivered.
+    /// Timeout for that acknowledgement in seconds. Exits with 1; the message may still be delivered.
     #[arg(long, value_name = "S", default_value_t = 30, value_parser = up_to(3600))]
     pub(crate) wait_timeout: u64,
     #[command(flatten)]
@@ -266,7 +266,8 @@ pub(crate) struct ConsumeArgs {
     pub(crate) with_topic: bool,
     /// Run this shell command for each message, one at a time, with the payload on stdin and the
     /// topic in the variable WEIDA_TOPIC. The message is acknowledged if the command exits with 0, and
-    /// requeued otherwise. Only acknowledged messages count for `--count`.
+    /// requeued otherwise. Only acknowledged messages count for `--count`. If `weida` is stopped, it
+    /// ends the command's process group and requeues the message.
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["json", "framing", "with_topic", "delete"])]
     pub(crate) exec: Option<String>,
     /// Maximum payload size. Larger messages are rejected with a warning.

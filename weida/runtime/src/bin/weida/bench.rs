@@ -16,8 +16,8 @@ use crate::args::{BenchArgs, BenchPattern};
 use crate::client;
 use crate::exit::CliError;
 use crate::measure::ByteRate;
+use crate::output::to_stdout;
 use crate::signal::shutdown_signal;
-use crate::text::to_stdout;
 use worker::{BenchProgress, WorkerStats, Workload};
 
 /// Update interval of the progress line.

@@ -11,9 +11,10 @@ use weida::{ConsumerOptions, Error, Message, QueueConsumer};
 
 use crate::args::{ConsumeArgs, Framing};
 use crate::client;
-use crate::exec;
+use crate::exec::CommandRunner;
 use crate::exit::CliError;
 use crate::framing;
+use crate::pipe::StdoutPipe;
 use crate::signal::shutdown_signal;
 use crate::sub::{json_line, topic_line};
 use crate::text::{Escaped, status};
@@ -65,21 +66,28 @@ pub(crate) async fn run(args: &ConsumeArgs) -> Result<(), CliError> {
     if !args.dial.json {
         status!("subscribed");
     }
+    let mut runner = CommandRunner::default();
     let result = tokio::select! {
         biased;
         () = shutdown_signal() => Ok(()),
         error = client::watch_connection(&mut events, &args.url, ON_LOSS) => Err(error),
-        result = consume(args, &consumers) => result,
+        result = consume(args, &consumers, &mut runner) => result,
     };
+    runner.stop().await;
     let closed = join_all(consumers.into_iter().map(QueueConsumer::close));
     let _: Result<_, _> = timeout(CLOSE_TIMEOUT, closed).await;
     client::finish(runtime).await;
     result
 }
 
-async fn consume(args: &ConsumeArgs, consumers: &[QueueConsumer]) -> Result<(), CliError> {
+async fn consume(
+    args: &ConsumeArgs,
+    consumers: &[QueueConsumer],
+    runner: &mut CommandRunner,
+) -> Result<(), CliError> {
     let mut messages = select_all(consumers.iter().map(QueueConsumer::messages));
     let mut out = tokio::io::stdout();
+    let pipe = StdoutPipe::detect();
     let mut needs_hint = !args.dial.json && args.name.is_none();
     let mut acknowledged = 0;
     while args.count.is_none_or(|count| acknowledged < count) {
@@ -91,7 +99,7 @@ async fn consume(args: &ConsumeArgs, consumers: &[QueueConsumer]) -> Result<(), 
         };
         match received {
             Ok(Ok(message)) => {
-                if handle(args, message, &mut out).await? {
+                if handle(args, message, runner, &mut out, pipe.as_ref()).await? {
                     acknowledged += 1;
                 }
             }
@@ -113,7 +121,9 @@ async fn consume(args: &ConsumeArgs, consumers: &[QueueConsumer]) -> Result<(), 
 async fn handle(
     args: &ConsumeArgs,
     message: Message,
+    runner: &mut CommandRunner,
     out: &mut tokio::io::Stdout,
+    pipe: Option<&StdoutPipe>,
 ) -> Result<bool, CliError> {
     if let missed @ 1.. = message.meta().missed()
         && !args.dial.json
@@ -121,9 +131,13 @@ async fn handle(
         status!("missed {missed} messages; see the gateway's dead letters");
     }
     if let Some(command) = &args.exec {
-        return exec::handle(command, message).await;
+        return runner.run(command, message).await;
     }
     print(args, &message, out).await.map_err(CliError::stdout)?;
+    if let Some(pipe) = pipe {
+        // What a pipe has buffered is lost if its reader fails.
+        pipe.drained().await.map_err(CliError::stdout)?;
+    }
     message.ack_pipelined();
     Ok(true)
 }

@@ -5,8 +5,9 @@ use std::path::Path;
 
 use weida::Identity;
 
+use crate::client;
 use crate::exit::CliError;
-use crate::{client, text};
+use crate::output::to_stdout;
 
 /// Runs the command.
 pub(crate) fn run(file: &Path) -> Result<(), CliError> {
@@ -16,7 +17,7 @@ pub(crate) fn run(file: &Path) -> Result<(), CliError> {
     let fingerprint = client::load_or_create(file)?
         .fingerprint()
         .map_err(|error| CliError::usage(error.to_string()))?;
-    text::to_stdout(format!("{fingerprint}\n").as_bytes())
+    to_stdout(format!("{fingerprint}\n").as_bytes())
 }
 
 /// Returns the error for an existing file, with its fingerprint if it holds a key.

@@ -17,6 +17,7 @@ mod measure;
 mod output;
 mod pair;
 mod ping;
+mod pipe;
 mod request;
 mod send;
 mod serve;
@@ -43,7 +44,7 @@ fn main() -> ExitCode {
             // Generate into a buffer, because the generator panics if its output is closed.
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut Args::command(), "weida", &mut script);
-            text::to_stdout(&script)
+            output::to_stdout(&script)
         }
         Command::Keygen { file } => keygen::run(file),
         command => run(command),

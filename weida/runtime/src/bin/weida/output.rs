@@ -1,4 +1,5 @@
-//! Collects the output of the messages that have already arrived, so that a burst needs few writes.
+//! Writes to stdout. The messages that have already arrived are collected, so that a burst needs
+//! few writes.
 
 use std::fs::File;
 use std::io;
@@ -10,10 +11,21 @@ use futures_util::FutureExt as _;
 use tokio::io::{AsyncWriteExt as _, Stdout};
 use weida::IncomingTransfer;
 
+use crate::exit::CliError;
 use crate::text::Escaped;
 
 /// The size at which the output is written although more messages have arrived.
 const BATCH_BYTES: usize = 64 << 10;
+
+/// Writes to stdout and flushes. Returns an error instead of panicking if stdout is closed or full.
+pub(crate) fn to_stdout(bytes: &[u8]) -> Result<(), CliError> {
+    use io::Write as _;
+
+    let mut out = io::stdout().lock();
+    out.write_all(bytes)
+        .and_then(|()| out.flush())
+        .map_err(CliError::stdout)
+}
 
 /// The pending output. Payloads go to stdout, and their topics to stderr.
 pub(crate) struct Output {

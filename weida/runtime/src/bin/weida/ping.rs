@@ -10,8 +10,9 @@ use crate::args::PingArgs;
 use crate::client;
 use crate::exit::CliError;
 use crate::measure::{ErrorCounts, Latencies, ShortDuration};
+use crate::output::to_stdout;
 use crate::signal::shutdown_signal;
-use crate::text::{Escaped, status, to_stdout};
+use crate::text::{Escaped, status};
 
 /// Maximum size of a reply. A longer reply counts as an error.
 const MAX_REPLY_BYTES: usize = 16 * 1024 * 1024;

@@ -1,8 +1,9 @@
-//! `weida send`: pushes one message and waits for its transport receipt.
+//! `weida send`: pushes one message and waits for its transport receipt and its report.
 //! `docs/internals/wire-protocol.md#dispatch` defines receipts.
 
 use std::time::Duration;
 
+use tokio::time::timeout;
 use weida::{CursorLevel, Cursors, REFUSED_LEVEL, TransferMeta};
 
 use crate::args::{AckLevel, DialArgs, MessageArgs, SendArgs};
@@ -10,6 +11,9 @@ use crate::body::PayloadSource;
 use crate::client;
 use crate::exit::CliError;
 use crate::text::{print_topic_hint, status};
+
+/// How long to wait for a refusal from a receiver that may never report.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the command.
 pub(crate) async fn run(args: &SendArgs) -> Result<(), CliError> {
@@ -20,8 +24,9 @@ pub(crate) async fn run(args: &SendArgs) -> Result<(), CliError> {
     client::dial(&args.dial, &args.url, pusher.connect(&args.url)).await?;
 
     // A short message has its receipt before the peer can stop it, so only a report shows a refusal.
-    let levels = args.wait.map(|level| [level.into(), REFUSED_LEVEL]);
-    let meta = meta.with_report(levels.into_iter().flatten());
+    let level = args.wait.unwrap_or(AckLevel::Accepted);
+    let meta = meta.with_report([level.into(), REFUSED_LEVEL]);
+    let is_report_required = args.wait.is_some() || pusher.has_gateway_peer();
     let mut transfer = pusher
         .open(meta)
         .await
@@ -41,16 +46,35 @@ pub(crate) async fn run(args: &SendArgs) -> Result<(), CliError> {
     if !args.dial.json {
         status!("receipt: the peer's transport holds {bytes} bytes");
     }
-    if let (Some(level), Some(reports)) = (args.wait, reports) {
-        wait_for_level(args, level, reports, bytes).await?;
-    }
+    let limit = if is_report_required {
+        Duration::from_secs(args.wait_timeout)
+    } else {
+        REFUSAL_TIMEOUT
+    };
+    let unconfirmed = |reason: &str| CliError::unconfirmed(&args.url, level.name(), reason);
+    let is_reported = match timeout(limit, read_report(reports, level, bytes)).await {
+        Ok(Report::Reached) => true,
+        Ok(Report::Refused(code)) => return Err(CliError::refused(&args.url, code)),
+        Ok(Report::Ended) | Err(_) if !is_report_required => false,
+        Ok(Report::Ended) => {
+            return Err(unconfirmed(
+                "the receiver did not confirm it, or the connection was lost",
+            ));
+        }
+        Err(_elapsed) => {
+            return Err(unconfirmed(&format!(
+                "no report within {} s; it may still be delivered",
+                args.wait_timeout
+            )));
+        }
+    };
     if args.dial.json {
         let mut line = serde_json::json!({ "schema": 1, "receipt": true, "bytes": bytes });
-        if let Some(level) = args.wait {
+        if is_reported {
             line["reported"] = level.name().into();
         }
         status!("{line}");
-    } else if let Some(level) = args.wait {
+    } else if is_reported {
         status!("{}", level.name());
     }
     drop(pusher);
@@ -58,29 +82,30 @@ pub(crate) async fn run(args: &SendArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Waits until the receiver reports `level` for all `bytes`.
-async fn wait_for_level(
-    args: &SendArgs,
-    level: AckLevel,
-    mut reports: Cursors,
-    bytes: u64,
-) -> Result<(), CliError> {
-    let cursor_level = CursorLevel::from(level);
-    let unconfirmed = |reason: &str| Err(CliError::unconfirmed(&args.url, level.name(), reason));
-    let reported = async {
-        while let Some(cursors) = reports.changed().await {
-            if cursors.offset(cursor_level) >= Some(bytes) {
-                return Ok(());
-            }
-            if let Some(code) = cursors.offset(REFUSED_LEVEL) {
-                return Err(CliError::refused(&args.url, code));
-            }
-        }
-        unconfirmed("the receiver did not confirm it, or the connection was lost")
+/// The receiver's report on a message.
+enum Report {
+    /// The whole payload has reached the requested level.
+    Reached,
+    /// The message was refused with this code.
+    Refused(u64),
+    /// The report or its connection has ended without either.
+    Ended,
+}
+
+/// Waits until the receiver reports `level` for all `bytes`, or ends its report.
+async fn read_report(reports: Option<Cursors>, level: AckLevel, bytes: u64) -> Report {
+    let Some(mut reports) = reports else {
+        return Report::Ended;
     };
-    let limit = Duration::from_secs(args.wait_timeout);
-    let result = tokio::time::timeout(limit, reported).await;
-    result.unwrap_or_else(|_| unconfirmed(&format!("no report within {} s", args.wait_timeout)))
+    while let Some(cursors) = reports.changed().await {
+        if cursors.offset(CursorLevel::from(level)) >= Some(bytes) {
+            return Report::Reached;
+        }
+        if let Some(code) = cursors.offset(REFUSED_LEVEL) {
+            return Report::Refused(code);
+        }
+    }
+    Report::Ended
 }
 
 /// Builds the transfer metadata from the options.

@@ -18,9 +18,9 @@ use crate::client;
 use crate::exit::{CliError, transfer_error};
 use crate::lines::{StdinLines, send_and_print};
 use crate::listen_addr::ListenAddr;
-use crate::output::{Output, read_arrived};
+use crate::output::{Output, read_arrived, to_stdout};
 use crate::signal::shutdown_signal;
-use crate::text::{Escaped, status, to_stdout};
+use crate::text::{Escaped, status};
 
 /// A transfer that makes no progress for this long is abandoned. Its size and total duration are
 /// not limited.

@@ -1,18 +1,9 @@
-//! Terminal output: non-panicking writes and escaping of untrusted text.
+//! Status lines on stderr, and escaping of untrusted text.
 
 use std::fmt;
 use std::io::Write;
 
 use crate::args::DialArgs;
-use crate::exit::CliError;
-
-/// Writes to stdout and flushes. Returns an error instead of panicking if stdout is closed or full.
-pub(crate) fn to_stdout(bytes: &[u8]) -> Result<(), CliError> {
-    let mut out = std::io::stdout().lock();
-    out.write_all(bytes)
-        .and_then(|()| out.flush())
-        .map_err(CliError::stdout)
-}
 
 /// Prints a line to stderr. Unlike `eprintln!`, it does not panic if stderr is closed.
 macro_rules! status {
