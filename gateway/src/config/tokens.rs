@@ -72,11 +72,11 @@ pub fn parse_tokens(secret: &Secret) -> Result<Vec<TokenLine>, usize> {
     }
 }
 
-/// Reads the token file again. While it is unusable, returns its last valid tokens.
+/// Reads the token file again. See [`Secret::expected`] for a file that is unusable.
 pub(crate) fn current_tokens(secret: &Secret) -> Vec<TokenLine> {
     let is_valid =
         |text: &str| text.len() >= MIN_TOKEN_BYTES && parse_tokens(&Secret::new(text)).is_ok();
-    parse_tokens(&secret.current_if(is_valid)).unwrap_or_default()
+    parse_tokens(&secret.expected(is_valid)).unwrap_or_default()
 }
 
 /// Returns the digest if the secret is `sha256:` followed by 64 hexadecimal digits.

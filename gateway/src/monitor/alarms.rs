@@ -567,7 +567,7 @@ fn secret_alarms(config: &Config) -> Vec<Alarm> {
         let mut lacks = config.unavailable.iter();
         if !lacks.any(|lack| lack.message.contains(&path)) {
             let error = hints::complete(&error.to_string()).into_owned();
-            let message = format!("cannot use the file, so its last value stays valid: {error}");
+            let message = format!("cannot use the file: {error}");
             alarms.push(alarm(AlarmCode::FilesRejected, &path, message));
         }
     }

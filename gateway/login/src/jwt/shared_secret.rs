@@ -34,9 +34,7 @@ impl SharedSecret {
     /// Follows the file. `security` closes the connections that relied on an earlier secret.
     pub(super) async fn run(&self, security: &Security) -> Infallible {
         loop {
-            let secret = self
-                .secret
-                .current_if(|text| text.len() >= MIN_SECRET_BYTES);
+            let secret = self.secret.expected(|text| text.len() >= MIN_SECRET_BYTES);
             let keys = KeySet::from_secret(secret.expose().as_bytes());
             if !keys.digests().eq(self.keys().digests()) {
                 self.keys.store(Arc::new(keys));

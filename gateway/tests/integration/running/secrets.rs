@@ -1,7 +1,9 @@
 //! Tests that secrets follow their files, and appear in no output and not in the data folder.
 
+use std::fs::Permissions;
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use weida_testkit::{block_on, free_address, http_request};
@@ -114,7 +116,7 @@ fn no_output_has_a_secret_that_was_configured_sent_or_repeated() {
 }
 
 #[test]
-fn admin_token_follows_its_file_and_an_unusable_one_opens_nothing() {
+fn new_content_ends_the_admin_token_and_an_unusable_file_opens_nothing() {
     let [old, new] = ["0", "1"].map(|digit| digit.repeat(32));
     let mut gateway = BlockingGateway::new(MQTT);
     let address = free_address();
@@ -127,11 +129,33 @@ fn admin_token_follows_its_file_and_an_unusable_one_opens_nothing() {
         response.unwrap().0 == 200
     };
     assert!(is_accepted(Some(&*old)));
-    for content in [&*new, "", "short", "# no token is left\n\n\n"] {
-        gateway.write("token", content);
-        let tokens = [Some(&*new), Some(&*old), Some("short"), None];
-        assert_eq!(tokens.map(is_accepted), [true, false, false, false]);
+    let file = gateway.path("token");
+    // The file's content and mode, and the token that works then.
+    for (content, mode, valid) in [
+        (&*new, 0o600, Some(&*new)),
+        ("", 0o600, Some(&*new)),
+        (&*new, 0o644, Some(&*new)),
+        (&*old, 0o644, None),
+        ("", 0o600, None),
+        (&*old, 0o600, Some(&*old)),
+        ("short", 0o600, None),
+        (&*old, 0o600, Some(&*old)),
+        ("# no token is left\n\n\n", 0o600, None),
+        (&*new, 0o600, Some(&*new)),
+    ] {
+        gateway.write("next", content);
+        std::fs::set_permissions(gateway.path("next"), Permissions::from_mode(mode)).unwrap();
+        std::fs::rename(gateway.path("next"), &file).unwrap();
+        for token in [&*new, &*old, "short"].map(Some) {
+            assert_eq!(is_accepted(token), token == valid, "{content:?} {mode:o}");
+        }
+        assert!(!is_accepted(None));
     }
-    std::fs::remove_file(gateway.path("token")).unwrap();
+    std::fs::remove_file(&file).unwrap();
     assert_eq!([Some(&*new), None].map(is_accepted), [true, false]);
+    // Not even root can read this as a file.
+    std::fs::create_dir(&file).unwrap();
+    let replacement = std::fs::File::open(&file).unwrap();
+    replacement.set_modified(std::time::UNIX_EPOCH).unwrap();
+    assert!(!is_accepted(Some(&*new)));
 }

@@ -48,7 +48,7 @@ impl SignatureVerifier {
         let mut cached = self.key.lock();
         cached.take_if(|(_, read_at)| now >= *read_at + SECRET_MAX_AGE);
         let (key, _) = cached.get_or_insert_with(|| {
-            let secret = self.config.secret.current();
+            let secret = self.config.secret.expected(|_| true);
             (
                 hmac::Key::new(hmac::HMAC_SHA256, secret.expose().as_bytes()),
                 now,

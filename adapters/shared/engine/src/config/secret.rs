@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Weak};
+use std::time::SystemTime;
 use std::{fmt, io};
 
 use data_encoding::HEXLOWER;
@@ -73,6 +74,10 @@ struct LastRead {
     /// The last usable content.
     text: SecretText,
     has_failed: bool,
+    /// Whether [`Secret::expected`] has since found other content, which was unusable.
+    is_replaced: bool,
+    /// The file's modification time when [`Secret::expected`] last found it usable.
+    modified: Option<SystemTime>,
     /// The reader's test of the content.
     is_valid: fn(&str) -> bool,
 }
@@ -111,6 +116,8 @@ impl Secret {
         let last_read = Mutex::new(LastRead {
             text: Arc::clone(&self.text),
             has_failed: false,
+            is_replaced: false,
+            modified: None,
             is_valid: |_| true,
         });
         let path = path.to_owned();
@@ -154,11 +161,34 @@ impl Secret {
             Err(_) if had_failed => {}
             Err(error) => warn!(
                 code = "SEC005", file = %file.path.display(), %error,
-                "cannot use the secret file, keeping its last value"
+                "cannot use the secret file"
             ),
         }
         let text = Arc::clone(&last_read.text);
         Self { text, file: None }
+    }
+
+    /// Like [`current_if`](Self::current_if), for a secret against which clients are checked.
+    ///
+    /// New content always ends the previous secret, which may have leaked. While that content is
+    /// unusable, returns a random secret that no client has.
+    #[must_use]
+    pub fn expected(&self, is_valid: fn(&str) -> bool) -> Self {
+        let current = self.current_if(is_valid);
+        let Some(file) = &self.file else {
+            return current;
+        };
+        let mut last_read = file.last_read.lock();
+        if !last_read.has_failed {
+            last_read.is_replaced = false;
+            last_read.modified = modified(&file.path);
+        } else if has_new_content(&file.path, &last_read) {
+            last_read.is_replaced = true;
+        }
+        if last_read.is_replaced {
+            return Self::new(placeholder(&file.path));
+        }
+        current
     }
 
     /// Reads those of `paths` that hold a secret, and returns the problem of each from which the
@@ -245,6 +275,24 @@ fn read_valid(path: &Path, is_valid: fn(&str) -> bool) -> io::Result<Zeroizing<S
             "it is invalid; `weida-gateway check` says why",
         ))
     }
+}
+
+/// Returns whether the file holds something else than its last usable content. A missing or empty
+/// file does not, because many programs pass through these states while they renew one.
+fn has_new_content(path: &Path, last_read: &LastRead) -> bool {
+    let Ok(bytes) = files::read_small(path, MIB).map(Zeroizing::new) else {
+        // For example, root has written a file that only root can read.
+        return modified(path).is_some_and(|time| Some(time) != last_read.modified);
+    };
+    match parse(&bytes).map(Zeroizing::new) {
+        Ok(text) => text != *last_read.text,
+        Err(Unusable::Empty) => false,
+        Err(Unusable::NotUtf8(_)) => true,
+    }
+}
+
+fn modified(path: &Path) -> Option<SystemTime> {
+    path.metadata().ok()?.modified().ok()
 }
 
 /// The reason why a file or variable holds no secret. Its text follows the name of that.
