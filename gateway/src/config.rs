@@ -40,7 +40,7 @@ pub(crate) use self::admin::IMAGE_VARIABLE;
 pub use self::admin::{AdminConfig, AdminSocket};
 #[cfg(feature = "cluster")]
 pub use self::cluster_table::{ClusterConfig, HostPort};
-pub(crate) use self::data_dir::state_directory;
+pub(crate) use self::data_dir::{EarlierPlaces, state_directory};
 pub(crate) use self::last_run::UnchangedTables;
 pub use self::limits::{MemoryLimits, check_series, summary};
 pub(crate) use self::load::load_for_reload;

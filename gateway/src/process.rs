@@ -6,6 +6,7 @@
 //! edited. In a cluster, the gateway joins after the admin API has started, and starts its
 //! routes and components when it takes over.
 
+mod earlier_folders;
 mod event_loop;
 mod files;
 mod host;
@@ -33,6 +34,7 @@ use weida_engine::config::files::{FileSnapshot, is_in_snapshot};
 use weida_engine::metrics::MetricsScope;
 use weida_engine::{GatewayId, Pressure, TaskScope};
 
+pub(crate) use self::earlier_folders::record_use;
 use self::files::FileDigests;
 pub(crate) use self::host::DataDir;
 use self::host::Signals;
@@ -194,7 +196,9 @@ impl Host {
         // From here on, a signal waits for the event loop instead of killing the process.
         let signals = Signals::new().map_err(fatal)?;
         host::raise_open_files(config);
+        earlier_folders::check(config).map_err(storage_failure)?;
         let lock = DataDir::lock(&config.gateway.data_dir).map_err(storage_failure)?;
+        record_use(config);
         let host = Self {
             config: Arc::clone(config),
             stop: stop.child_token(),

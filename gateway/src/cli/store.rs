@@ -15,7 +15,7 @@ use super::{Exit, terminal};
 use crate::config::{Config, StoreSettings};
 use crate::hints;
 use crate::monitor::{BANS_KEY, merge_ban_rows};
-use crate::process::DataDir;
+use crate::process::{DataDir, record_use};
 use crate::storage::log::tools::{self, Findings, Snapshot};
 use crate::storage::log::{FolderError, open_error};
 
@@ -191,6 +191,8 @@ fn restore(config: &Config, source: &Path) -> Result<Exit, Exit> {
     let restored = backup.restore(folder, kept, &mut progress("copied"));
     let (rows, previous) =
         restored.map_err(|error| fail("cannot restore the store", folder, &error))?;
+    // The operator has chosen this state, although another folder may have a later one.
+    record_use(config);
     print_findings(&backup.findings);
     print_previous(previous);
     if current.is_none() {

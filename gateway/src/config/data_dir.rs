@@ -3,8 +3,9 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use weida_engine::config::Context;
+use weida_engine::config::{Context, Section};
 
+use super::Config;
 use super::admin::IMAGE_VARIABLE;
 use super::service::{SYSTEM_DATA_DIR, is_config_dir};
 
@@ -29,6 +30,43 @@ enum Provided {
     Named(PathBuf),
 }
 
+/// The places in which a gateway may have run before its `data_dir` was what it is now.
+#[derive(Debug)]
+pub(crate) struct EarlierPlaces {
+    /// The folders that the file would use without `data_dir`.
+    pub(crate) defaults: Vec<PathBuf>,
+    /// Whether the folders beside `data_dir` and the file count as well. Those beside a state
+    /// directory belong to other instances of the service, which may share the file.
+    pub(crate) includes_neighbors: bool,
+}
+
+impl Config {
+    /// Returns `None` if a variable sets `data_dir`, because one file then serves several gateways.
+    pub(crate) fn earlier_places(&self) -> Option<EarlierPlaces> {
+        let root = &self.loaded.root;
+        let section = root.section("gateway");
+        if is_from_variable(&section) {
+            return None;
+        }
+        let beside = root.resolve_path("data");
+        let includes_neighbors = section.has("data_dir") || self.gateway.data_dir == beside;
+        let provided = provided(&self.loaded.input.context(false));
+        let mut defaults = vec![beside];
+        if let Some(Provided::Conventional(folder) | Provided::Named(folder)) = provided {
+            defaults.push(folder);
+        }
+        Some(EarlierPlaces {
+            defaults,
+            includes_neighbors,
+        })
+    }
+}
+
+/// Returns whether `data_dir` in the table `[gateway]` comes from an environment variable.
+fn is_from_variable(gateway: &Section) -> bool {
+    gateway.has("data_dir") && gateway.value("data_dir").is_override()
+}
+
 /// Returns the folder that systemd or the container image provides for state.
 pub(crate) fn state_directory(context: &Context) -> Option<PathBuf> {
     // systemd separates several state directories with colons.
@@ -38,7 +76,11 @@ pub(crate) fn state_directory(context: &Context) -> Option<PathBuf> {
 
 /// Chooses between `beside`, which is `data` beside the configuration, and a provided folder.
 pub(super) fn default_data_dir(beside: PathBuf, context: &Context) -> DefaultDataDir {
-    let provided = match state_directory(context).map(|folder| context.folder.join(folder)) {
+    choose(beside, provided(context))
+}
+
+fn provided(context: &Context) -> Option<Provided> {
+    match state_directory(context).map(|folder| context.folder.join(folder)) {
         Some(folder) if context.variable(IMAGE_VARIABLE).is_some() => {
             Some(Provided::Conventional(folder))
         }
@@ -48,8 +90,7 @@ pub(super) fn default_data_dir(beside: PathBuf, context: &Context) -> DefaultDat
             Some(Provided::Conventional(SYSTEM_DATA_DIR.into()))
         }
         None => None,
-    };
-    choose(beside, provided)
+    }
 }
 
 fn choose(beside: PathBuf, provided: Option<Provided>) -> DefaultDataDir {

@@ -70,6 +70,11 @@ impl Config {
         UnchangedTables(unchanged)
     }
 
+    /// Returns whether a gateway has run in the data folder. This blocks.
+    pub(crate) fn has_used_data_dir(&self) -> bool {
+        self.last_run_file().exists() || self.gateway.data_dir.join("store").exists()
+    }
+
     /// Returns whether every table has run before. This blocks.
     pub(crate) fn has_run_before(&self) -> bool {
         self.unchanged_tables().0.len() == self.tables().len()
@@ -112,7 +117,7 @@ impl Config {
     }
 
     /// Replaces a file in the data folder, unless it already has this content.
-    fn save(&self, path: &Path, content: &[u8]) -> io::Result<()> {
+    pub(crate) fn save(&self, path: &Path, content: &[u8]) -> io::Result<()> {
         if fs::read(path).is_ok_and(|saved| saved == content) {
             return Ok(());
         }

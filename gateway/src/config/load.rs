@@ -84,7 +84,7 @@ impl ConfigInput {
         }
     }
 
-    fn context(&self, allow_inline_secrets: bool) -> Context {
+    pub(super) fn context(&self, allow_inline_secrets: bool) -> Context {
         let adapters = self.adapters.clone();
         let known_keys = LazyLock::new(move || schema::known_keys(&adapters));
         Context {

@@ -35,6 +35,8 @@ pub struct GatewayTable {
     /// `data` beside the configuration file. A gateway that has run in that `data` never starts over
     /// in another folder. If two folders could be meant, it refuses to start. A systemd service keeps
     /// its state directory if that has the same `gateway.id` as `data`, or if it may not read `data`.
+    /// The gateway also refuses a new folder or an older copy while an earlier folder of this file has
+    /// undelivered messages, unless a variable sets this key.
     #[serde(rename = "data_dir")]
     written_data_dir: Option<FilePath>,
     /// The resolved data directory: the configured `data_dir`, or its default.

@@ -2,6 +2,7 @@
 
 mod brokers;
 mod clients;
+mod earlier_folders;
 mod expressions;
 mod files;
 mod first_mistakes;
