@@ -58,7 +58,7 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
                 Some(exchange) => exchange_options(exchange, target),
                 None => format!("-r {}", shell_word(target.selection.get(Field::Queue)?)),
             };
-            let server = server_options(target);
+            let server = server_options(target)?;
             let payload = ClientTarget::PAYLOAD;
             Some(format!("amqp-publish {server} {destination} -b {payload}"))
         },
@@ -86,7 +86,7 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
                 Some(queue) => format!("-q {}", shell_word(queue)),
                 None => exchange_options(target.selection.get(Field::Exchange)?, target),
             };
-            let server = server_options(target);
+            let server = server_options(target)?;
             Some(format!("amqp-consume {server} {destination} -c 1 cat"))
         },
     },
@@ -154,15 +154,19 @@ const NODE: EndSetup = EndSetup {
     client: |_| None,
 };
 
-fn server_options(target: &ClientTarget<'_>) -> String {
+/// Returns `None` for a login other than `guest`, which is the default of amqp-tools. They take a
+/// password only as an argument.
+fn server_options(target: &ClientTarget<'_>) -> Option<String> {
+    if target.login.is_some_and(|(user, _)| user != "guest") {
+        return None;
+    }
     let tls = if target.tls { " --ssl" } else { "" };
-    let login = target.login_flags("--username", "--password");
     let vhost = target.url.splitn(4, '/').nth(3);
     let vhost = vhost.map(|vhost| format!(" --vhost {}", shell_word(&vhost.replace("%2F", "/"))));
     let host = target.host;
     let port = target.port;
     let vhost = vhost.unwrap_or_default();
-    format!("--server {host} --port {port}{tls}{vhost}{login}")
+    Some(format!("--server {host} --port {port}{tls}{vhost}"))
 }
 
 fn exchange_options(exchange: &str, target: &ClientTarget<'_>) -> String {

@@ -44,9 +44,9 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
             }
         },
         client: |target| {
-            let options = mosquitto_options(target);
+            let command = mosquitto_command("mosquitto_pub", target);
             let payload = ClientTarget::PAYLOAD;
-            Some(format!("mosquitto_pub {options} -m {payload} -q 1"))
+            Some(format!("{command} -m {payload} -q 1"))
         },
     },
     sink: EndSetup {
@@ -64,7 +64,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
                 &[]
             }
         },
-        client: |target| Some(format!("mosquitto_sub {} -v", mosquitto_options(target))),
+        client: |target| Some(mosquitto_command("mosquitto_sub", target) + " -v"),
     },
     join: JoinSetup {
         field: Field::Topic,
@@ -83,14 +83,22 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     clients: "the package mosquitto-clients",
 };
 
-fn mosquitto_options(target: &ClientTarget<'_>) -> String {
+fn mosquitto_command(program: &str, target: &ClientTarget<'_>) -> String {
     let ClientTarget { host, port, .. } = target;
     let tls = if target.tls {
         " --tls-use-os-certs"
     } else {
         ""
     };
-    let login = target.login_flags("-u", "-P");
     let topic = shell_word(target.topic);
-    format!("-h {host} -p {port}{tls}{login} -t {topic}")
+    let command = format!("{program} -h {host} -p {port}{tls}");
+    let Some((user, password)) = target.login else {
+        return format!("{command} -t {topic}");
+    };
+    // These clients read a password only from their arguments or from a file with their name. The
+    // link keeps it off the disk, and `printf` is built into the shell.
+    format!(
+        "d=$(mktemp -d); ln -s /dev/stdin \"$d/{program}\"; printf \"%s %s\" -P {password} | \
+         XDG_CONFIG_HOME=\"$d\" {command} -u {user} -t {topic}"
+    )
 }

@@ -69,6 +69,10 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
 fn command(target: &ClientTarget<'_>, verb: &str) -> String {
     let url = shell_word(target.url);
     let subject = shell_word(target.topic);
-    let login = target.login_flags("--user", "--password");
-    format!("nats -s {url}{login} {verb} {subject}")
+    match target.login {
+        Some((user, password)) => {
+            format!("NATS_PASSWORD={password} nats -s {url} --user {user} {verb} {subject}")
+        }
+        None => format!("nats -s {url} {verb} {subject}"),
+    }
 }

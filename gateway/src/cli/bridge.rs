@@ -97,8 +97,10 @@ pub(super) struct Arguments {
     /// directory. Default: a free port on 127.0.0.1.
     #[arg(long, value_name = "ADDR")]
     admin: Option<SocketAddr>,
-    /// Listen address for a path in --from or --to. Anyone who can reach it can use the path.
-    /// Default: a free port on 127.0.0.1, which later starts reuse.
+    /// Listen address for a path in --from or --to. If the bridge logs in at the other end, peers
+    /// need the key `client.pem` that it creates in its state directory. Otherwise anyone who can
+    /// reach the address can use the path. Default: a free port on 127.0.0.1, which later starts
+    /// reuse.
     #[arg(long, value_name = "ADDR")]
     weida: Option<SocketAddr>,
     /// Print a configuration file that continues with this bridge's state and key, and exit.
@@ -169,7 +171,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         .retain(|(name, _)| !name.starts_with("WEIDA_GATEWAY__"));
     let keys = key_paths(&input.adapters);
     hints::configure(|invocation| invocation.bridge_keys = Some(keys));
-    let mut draft = arguments.build_draft(&mut input)?;
+    let mut draft = arguments.build_draft(&input)?;
     let name = arguments.instance_name(&draft);
     let dir = match &arguments.data_dir {
         Some(dir) => absolute(dir),
@@ -178,6 +180,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     input.file = dir.join(DEFAULT_FILE);
     if arguments.print {
         arguments.continue_in_file(&mut draft, &name, &dir);
+        peers::require_client_key(&mut draft, &dir)?;
         // The file is printed even if it has an error, whose fix may need a key that has no flag.
         let code = print(&draft);
         return load(&draft, &input).map(|_| code);
@@ -201,6 +204,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     // The file can name the token only once that exists, and invalid arguments must create nothing.
     load(&draft, &input)?;
     serving::ensure_token(&dir).map_err(|error| write_error(&dir.join(TOKEN_FILE), &error))?;
+    let client_key = peers::require_client_key(&mut draft, &dir)?;
     draft.admin = vec![
         toml_entry("bind", admin),
         toml_entry("token_file", TOKEN_FILE),
@@ -233,13 +237,12 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     global.start_logging(&telemetry)?;
     Ok(block_on(
         runtime(&config)?,
-        serve(config, &draft, &input.file),
+        serve(config, &draft, &input.file, client_key.as_deref()),
     ))
 }
 
 impl Arguments {
-    /// Builds the route. A password from a URL is added to the environment of `input`.
-    fn build_draft(&self, input: &mut ConfigInput) -> Result<ConfigDraft, Exit> {
+    fn build_draft(&self, input: &ConfigInput) -> Result<ConfigDraft, Exit> {
         let mut draft = ConfigDraft::default();
         let from = self.endpoint(Side::From, &mut draft, input)?;
         let to = self.endpoint(Side::To, &mut draft, input)?;
@@ -293,7 +296,7 @@ impl Arguments {
         &self,
         side: Side,
         draft: &mut ConfigDraft,
-        input: &mut ConfigInput,
+        input: &ConfigInput,
     ) -> Result<RouteEndpoint, Exit> {
         let (text, _) = self.target(side);
         let address = WeidaAddress::parse(text).map_err(|error| self.url_error(side, error))?;
@@ -345,12 +348,7 @@ impl Arguments {
         ))
     }
 
-    fn broker(
-        &self,
-        side: Side,
-        draft: &ConfigDraft,
-        input: &mut ConfigInput,
-    ) -> Result<Broker, Exit> {
+    fn broker(&self, side: Side, draft: &ConfigDraft, input: &ConfigInput) -> Result<Broker, Exit> {
         let (text, user) = self.target(side);
         let flag = side.as_str();
         let variable = side.password_variable();
@@ -370,11 +368,14 @@ impl Arguments {
                 "both --{flag} and --{flag}-user name a user: remove one of them"
             )));
         }
-        if let Some(password) = login.password {
-            input.environment.retain(|(name, _)| name != variable);
-            input
-                .environment
-                .push((variable.to_owned(), password.as_str().to_owned()));
+        if login.password.is_some() {
+            return Err(self.url_error(
+                side,
+                format!(
+                    "do not put a password in the URL, because other local users can see \
+                     command-line arguments; put it in the variable {variable}"
+                ),
+            ));
         }
         let mut broker = draft.new_broker(url, login.user.or_else(|| user.map(str::to_owned)));
         let has_password = input.environment.iter().any(|(name, _)| name == variable);
@@ -594,7 +595,12 @@ async fn verify_route(config: &Config) -> bool {
     errors.is_empty()
 }
 
-async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
+async fn serve(
+    config: Config,
+    draft: &ConfigDraft,
+    file: &Path,
+    client_key: Option<&Path>,
+) -> Exit {
     // A queue that this bridge has used before may come back.
     if !verify_route(&config).await && !config.has_run_before() {
         return Exit::BrokerFailed;
@@ -619,7 +625,7 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> Exit {
     };
     let routes = draft.routes.iter();
     let instructions: String = routes
-        .map(|route| peers::instructions(route, &started))
+        .map(|route| peers::instructions(route, &started, client_key))
         .collect();
     terminal::out(format!(
         "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n{}  Config     {}\n{instructions}",

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use weida_engine::adapter::setup::{BrokerSetup, EndSetup, Field, Selection, toml_string};
 
-pub(super) use self::clients::TestCommands;
+pub(super) use self::clients::{TestCommands, password_word};
 pub(super) use self::peers::{
     ANY_KEY, DEFAULT_PEERS_ADDRESS, PEER_URL_FORM, PeerListener, WEIDA, WeidaAddress,
 };

@@ -1,18 +1,23 @@
-//! The weida side of `bridge`: the address of its paths, and the instructions for its peers.
+//! The weida side of `bridge`: the address of its paths, the key for them, and the instructions for its peers.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use weida::Fingerprint;
+use weida::{Fingerprint, Identity};
 use weida_engine::adapter::setup::{shell_word, toml_string};
 
-use crate::cli::draft::{PeerListener, Route, WEIDA};
+use super::write_error;
+use crate::cli::Exit;
+use crate::cli::draft::{ConfigDraft, PeerListener, Route, WEIDA};
 use crate::cli::ports::reachable;
 use crate::process::Started;
+use crate::storage::log::create_private_dir;
 
 /// How many free UDP ports are tried to find one that is also free for TCP.
 const PORT_ATTEMPTS: usize = 16;
+/// The key for weida peers, in the state directory.
+const CLIENT_KEY_FILE: &str = "client.pem";
 
 /// Returns the listener for the bridge's paths. Any key would be accepted, so it requires none.
 pub(super) fn listener(bind: SocketAddr) -> PeerListener {
@@ -21,6 +26,37 @@ pub(super) fn listener(bind: SocketAddr) -> PeerListener {
         principal: None,
         comment: format!("Any client that can reach {bind} can use these paths."),
     }
+}
+
+/// Admits only the key in `dir` to the paths, if they would lend a login of the bridge to their
+/// peers. Creates that key if necessary, and returns its file.
+pub(super) fn require_client_key(
+    draft: &mut ConfigDraft,
+    dir: &Path,
+) -> Result<Option<PathBuf>, Exit> {
+    if !draft.has_paths() || !logs_in(draft) {
+        return Ok(None);
+    }
+    let Some(listener) = &mut draft.peers else {
+        return Ok(None);
+    };
+    let file = dir.join(CLIENT_KEY_FILE);
+    let load = || -> io::Result<Fingerprint> {
+        create_private_dir(dir)?;
+        Ok(Identity::load_or_create(&file)?.fingerprint()?)
+    };
+    let key = load().map_err(|error| write_error(&file, &error))?;
+    listener.principal = Some(format!("peer:{key}"));
+    listener.comment = format!("The key in the bridge's {CLIENT_KEY_FILE} can use these paths.");
+    Ok(Some(file))
+}
+
+/// Returns whether the bridge presents a user name, a secret in a URL, or its key to a server.
+fn logs_in(draft: &ConfigDraft) -> bool {
+    let mut brokers = draft.brokers.iter();
+    let mut routes = draft.routes.iter();
+    brokers.any(|broker| broker.user.is_some() || broker.url.may_have_secret())
+        || routes.any(|route| route.from.peer().is_some() || route.to.peer().is_some())
 }
 
 /// Returns the listener's address in the file of the previous start, if it is on loopback. Any
@@ -54,7 +90,7 @@ pub(super) fn choose_address(previous: Option<SocketAddr>) -> io::Result<SocketA
 }
 
 /// Returns what the peers of `route` must do. Empty if it has no weida end.
-pub(super) fn instructions(route: &Route, started: &Started) -> String {
+pub(super) fn instructions(route: &Route, started: &Started, client_key: Option<&Path>) -> String {
     let Some(key) = started.fingerprint else {
         return String::new();
     };
@@ -69,23 +105,34 @@ pub(super) fn instructions(route: &Route, started: &Started) -> String {
     let Some(bind) = listener.and_then(|listener| listener.address.ip()) else {
         return text;
     };
-    let clients = if bind.ip().is_loopback() {
+    let clients = if client_key.is_some() {
+        "Only a client with this key"
+    } else if bind.ip().is_loopback() {
         "Anyone on this machine"
     } else {
         "Anyone who can reach this machine"
     };
-    let url = |path| format!("weida://{key}@{}{}", reachable(bind), shell_word(path));
+    let identity = client_key.map_or_else(String::new, |file| {
+        format!("--identity {} ", shell_word(&file.to_string_lossy()))
+    });
+    let target = |path| {
+        format!(
+            "{identity}weida://{key}@{}{}",
+            reachable(bind),
+            shell_word(path)
+        )
+    };
     if let Some(path) = route.from.path() {
         text += &format!(
             "\n{clients} can send to {path}:\n\n  \
              printf 21.5 | weida send --topic plant.7.temp {}\n",
-            url(path)
+            target(path)
         );
     }
     if let Some(path) = route.to.path() {
         text += &format!(
             "\n{clients} can read {path}:\n\n  weida sub {}\n",
-            url(path)
+            target(path)
         );
     }
     text

@@ -17,12 +17,12 @@ pub(in crate::cli) struct TestCommands<'a> {
 }
 
 impl<'a> TestCommands<'a> {
-    /// Creates the commands for `route`. `folder` is the folder of the configuration file.
+    /// Creates the commands for `route`. `password` returns the shell word for a broker's password.
     pub(in crate::cli) fn new(
         draft: &'a ConfigDraft,
         route: &Route,
         spec: &RouteSpec,
-        folder: &Path,
+        password: impl Fn(&Broker) -> String,
     ) -> Self {
         let source = spec.source.topics.syntax;
         let sink = spec.sink.syntax;
@@ -43,7 +43,7 @@ impl<'a> TestCommands<'a> {
         let command = |end: &RouteEndpoint, setup: fn(&Broker) -> &EndSetup, topic: &str| {
             let broker = draft.broker(end.broker.as_deref()?)?;
             let user = broker.user.as_deref().map(shell_word);
-            let password = password_word(broker, folder);
+            let password = password(broker);
             let target = ClientTarget {
                 host: &broker.url.server.host,
                 port: broker.url.server.port,
@@ -62,8 +62,9 @@ impl<'a> TestCommands<'a> {
     }
 }
 
-/// Returns a shell word that expands to the broker's password.
-fn password_word(broker: &Broker, folder: &Path) -> String {
+/// Returns a shell word that expands to the broker's password. `folder` is the folder of the
+/// configuration file.
+pub(in crate::cli) fn password_word(broker: &Broker, folder: &Path) -> String {
     match &broker.password {
         Some(Password::File(file)) => {
             format!(

@@ -171,6 +171,11 @@ impl UrlArgument {
         self.server.is_loopback()
     }
 
+    /// Returns whether the path or the query may be a secret, as in the URL of a webhook.
+    pub(in crate::cli) fn may_have_secret(&self) -> bool {
+        self.to_string() != self.written()
+    }
+
     /// Returns whether both URLs refer to the same broker. Does not resolve host names.
     pub(in crate::cli) fn is_same(&self, other: &Self) -> bool {
         let is_localhost = |url: &Self| matches!(&*url.server.host, "localhost" | "127.0.0.1");

@@ -13,6 +13,8 @@ pub(super) const NAME: &str = "weida-gateway";
 pub(super) const WRITABLE_ADVICE: &str = "the container needs a writable directory: run it with \
     `--user \"$(id -u):$(id -g)\" -v \"$PWD:/etc/weida-gateway\"`; with a rootless engine, use \
     `--user 0`";
+/// The variable in which the container of a client gets its password.
+pub(super) const PASSWORD_VARIABLE: &str = "PASSWORD";
 const HOST_NETWORK: &str = "host";
 
 /// The container that the configuration is for.
@@ -62,11 +64,22 @@ impl Container {
         lines.join(" \\\n    ")
     }
 
-    /// Returns the command that runs a client `command` in a container of `image`.
-    pub(super) fn client_command(&self, image: &str, command: &str) -> String {
-        format!(
-            "docker run --rm --network {} {image} {command}",
-            self.network
-        )
+    /// Returns the command that runs a client `command` in a container of `image`. `password` is the
+    /// shell word for [`PASSWORD_VARIABLE`].
+    pub(super) fn client_command(
+        &self,
+        image: &str,
+        command: &str,
+        password: Option<&str>,
+    ) -> String {
+        let run = format!("docker run --rm --network {}", self.network);
+        match password {
+            // Ctrl-C reaches a child of the shell only through a terminal.
+            Some(password) => format!(
+                "{PASSWORD_VARIABLE}={password} {run} -it -e {PASSWORD_VARIABLE} {image} sh -c {}",
+                shell_word(command)
+            ),
+            None => format!("{run} {image} {command}"),
+        }
     }
 }

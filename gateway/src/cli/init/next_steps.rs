@@ -6,8 +6,8 @@ use std::path::Path;
 use weida_engine::adapter::setup::shell_word;
 
 use super::GeneratedConfig;
-use super::container::NAME;
-use crate::cli::draft::{Broker, Route, TestCommands};
+use super::container::{NAME, PASSWORD_VARIABLE};
+use crate::cli::draft::{Broker, Route, TestCommands, password_word};
 use crate::cli::ports::{self, reachable};
 use crate::cli::{Exit, config_input, serving, terminal};
 use crate::config::{Config, load};
@@ -73,8 +73,20 @@ pub(super) fn print(generated: &GeneratedConfig, code: Exit) {
     ));
 }
 
-fn print_tests(generated: &GeneratedConfig, config: &Config) {
+/// Returns the shell word that reads the password of `broker` on this machine.
+fn local_password(generated: &GeneratedConfig, broker: &Broker) -> String {
     let folder = generated.path.parent().unwrap_or_else(|| Path::new(""));
+    password_word(broker, folder)
+}
+
+fn print_tests(generated: &GeneratedConfig, config: &Config) {
+    let password = |broker: &Broker| {
+        if generated.container.is_some() && broker.setup().listener.is_some() {
+            format!("\"${PASSWORD_VARIABLE}\"")
+        } else {
+            local_password(generated, broker)
+        }
+    };
     let mut tests: Vec<(&Route, TestCommands<'_>)> = Vec::new();
     for route in &generated.draft.routes {
         let checked = config
@@ -84,7 +96,7 @@ fn print_tests(generated: &GeneratedConfig, config: &Config) {
         tests.extend(checked.map(|checked| {
             (
                 route,
-                TestCommands::new(&generated.draft, route, &checked.spec, folder),
+                TestCommands::new(&generated.draft, route, &checked.spec, password),
             )
         }));
     }
@@ -161,7 +173,11 @@ fn print_test(
         let setup = broker.setup();
         lines.push(match (&generated.container, &setup.listener) {
             (Some(container), Some(listener)) => {
-                container.client_command(listener.client_image, command)
+                let password = broker
+                    .user
+                    .is_some()
+                    .then(|| local_password(generated, broker));
+                container.client_command(listener.client_image, command, password.as_deref())
             }
             _ => {
                 sources.push(setup.clients);

@@ -118,6 +118,7 @@ async fn start_bridge(state: &Path, arguments: &str) -> Process {
         .arg("bridge")
         .args(arguments.split(' '))
         .env("XDG_STATE_HOME", state)
+        .env("WEIDA_FROM_PASSWORD", "s3cret")
         .ready(Ready::Line("is running".to_owned()))
         .ready_within(TIMEOUT);
     process.spawn().await.unwrap()
@@ -158,7 +159,7 @@ async fn bridge_writes_files() {
 async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
     let broker = Broker::start().await;
     let state = tempfile::tempdir().unwrap();
-    let url = format!("mqtt://gw:s3cret@{}", broker.private);
+    let url = format!("mqtt://gw@{}", broker.private);
     let arguments = format!("--from {url} --topic in/a --topic in/b --to {url} --to-topic out/x");
     let mut publisher = broker.client().await;
     let mut subscriber = broker.client().await;
@@ -247,7 +248,7 @@ async fn bridge_with_a_new_address_names_the_earlier_backlog() {
 async fn printed_file_continues_the_session_of_the_bridge() {
     let broker = Broker::start().await;
     let state = tempfile::tempdir().unwrap();
-    let url = format!("mqtt://gw:s3cret@{}", broker.private);
+    let url = format!("mqtt://gw@{}", broker.private);
     let arguments = format!("--from {url} --topic in --to {url} --to-topic out");
     let mut bridge = start_bridge(state.path(), &arguments).await;
     broker.wait_for_filters(1).await;
@@ -262,6 +263,7 @@ async fn printed_file_continues_the_session_of_the_bridge() {
     let printed = std::process::Command::new(BINARY)
         .args(format!("bridge --print --admin 127.0.0.1:0 {arguments}").split(' '))
         .env("XDG_STATE_HOME", state.path())
+        .env("WEIDA_FROM_PASSWORD", "s3cret")
         .output();
     let gateway = Gateway::builder().config(text(&printed.unwrap().stdout));
     let _gateway = gateway.env("WEIDA_FROM_PASSWORD", "s3cret").start().await;
@@ -451,7 +453,7 @@ fn errors_name_the_flag_and_never_the_password() {
             "--from ...@a: the gateway does not read from an HTTP server",
         ),
         (
-            "--from mqtt://a --topic a --to https://u:s3cret@b/in/a@b?k=1 --to-topic /{topic}",
+            "--from mqtt://a --topic a --to https://u@b/in/a@b?k=1 --to-topic /{topic}",
             0,
             "url = \"https://b/in/a@b?k=1\"\nusername = \"u\"",
         ),
@@ -481,14 +483,44 @@ fn errors_name_the_flag_and_never_the_password() {
             "warning: --topic: ",
         ),
         (
-            "--from mqtt://a --topic a --to nats://u:s3cret@b",
+            "--from mqtt://a --topic a --to nats://u@b",
             3,
             "--allow-plaintext-password",
         ),
         (
-            "--from mqtt://a --topic a --to tls://u:s3cret@b",
+            "--from mqtt://a --topic a --to tls://u@b",
             0,
             "from WEIDA_TO_PASSWORD",
+        ),
+        (
+            "--from mqtt://u:s3cret@a --topic a --to nats://b",
+            2,
+            "put it in the variable WEIDA_FROM_PASSWORD",
+        ),
+        (
+            "--from /a --to https://u:s3cret@b/in",
+            2,
+            "put it in the variable WEIDA_TO_PASSWORD",
+        ),
+        (
+            "--from /a --to tls://u@b",
+            0,
+            "principals = [\"peer:sha256:",
+        ),
+        (
+            "--from /a --to https://b/hook?key=1",
+            0,
+            "principals = [\"peer:sha256:",
+        ),
+        (
+            "--from weida://KEY@a/b --to /b",
+            0,
+            "principals = [\"peer:sha256:",
+        ),
+        (
+            "--from /a --to amqps://b/prod",
+            0,
+            "principals = [\"anonymous",
         ),
         ("--from /a --to weida://b/in", 2, "lacks the fingerprint"),
         ("--from /a --to weida://sha256:ab@b/in", 2, "64 digits"),
@@ -502,7 +534,7 @@ fn errors_name_the_flag_and_never_the_password() {
         ("--from /a --to /b --to-queue q", 2, "--to-queue does not"),
         ("--from /a --to /b --from-user u", 2, "--from-user does not"),
         ("--from /a --to /{topic}", 3, "error: --to: "),
-        ("--from /a --to nats://u:s3cret@b", 3, "error: --to"),
+        ("--from /a --to nats://u@b", 3, "error: --to"),
         (
             "--from weida://KEY@a/b --topic a.#.b --to nats://b",
             3,
@@ -515,11 +547,13 @@ fn errors_name_the_flag_and_never_the_password() {
         ),
     ] {
         let arguments = with_key(arguments);
-        let words: Vec<_> = ["bridge", "--print"]
-            .into_iter()
-            .chain(arguments.split(' '))
-            .collect();
-        let output = run_gateway(folder.path(), &words, "");
+        let output = std::process::Command::new(BINARY)
+            .args(["bridge", "--print"])
+            .args(arguments.split(' '))
+            .env("XDG_STATE_HOME", folder.path())
+            .env("WEIDA_TO_PASSWORD", "s3cret")
+            .output()
+            .unwrap();
         let messages = [text(&output.stdout), text(&output.stderr)].concat();
         assert_eq!(output.status.code(), Some(code), "{arguments}: {messages}");
         assert!(

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::process::Command;
 
 use super::{mode, run_gateway, text};
 
@@ -69,7 +70,7 @@ token_file = "admin_token"
     assert_eq!(mode(&folder.path().join("admin_token")), 0o600);
     for command in [
         "\n  weida-gateway run\n",
-        "--password \"$(cat amqp.password)\" -q readings",
+        "amqp-consume --server localhost --port 5672 -q readings",
         "mosquitto_pub -h localhost -p 1883 -t plant/temp -m 21.5 -q 1",
     ] {
         assert!(messages.contains(command), "{command}: {messages}");
@@ -332,12 +333,62 @@ fn listeners_need_a_generated_login_if_a_broker_has_one() {
             assert_eq!(mode(&path(name)), 0o600);
         }
         assert!(
-            messages.contains("-u client -P \"$(cat client.password)\""),
+            messages.contains("\"$(cat client.password)\"") && messages.contains("-u client"),
             "{messages}"
         );
         let token = std::fs::read_to_string(path("admin_token")).unwrap();
         for unexpected in [&password, token.trim_end(), "no login is required"] {
             assert!(!messages.contains(unexpected), "{messages}");
+        }
+    }
+}
+
+/// Every user of the machine can read the arguments of a program.
+#[test]
+fn printed_commands_pass_no_password_as_an_argument() {
+    const CLIENTS: [&str; 6] = [
+        "mosquitto_sub",
+        "mosquitto_pub",
+        "nats",
+        "amqp-consume",
+        "amqp-publish",
+        "docker",
+    ];
+    // Prints its arguments, and then what it can get without them.
+    const CLIENT: &str = "#!/bin/sh\necho \"$*\"\necho \"$NATS_PASSWORD$PASSWORD\"\n\
+        [ -z \"$XDG_CONFIG_HOME\" ] || cat \"$XDG_CONFIG_HOME/${0##*/}\"\n";
+    let programs = tempfile::tempdir().unwrap();
+    // A script that this process had open for writing could be busy in a child of another test.
+    let install = "for name; do printf %s \"$0\" >$name; chmod +x $name; done";
+    let mut installer = Command::new("/bin/sh");
+    installer.args(["-c", install, CLIENT]).args(CLIENTS);
+    assert!(installer.current_dir(&programs).status().unwrap().success());
+    let path = format!("{}:/usr/bin:/bin", programs.path().display());
+    for (brokers, expected) in [
+        ("mqtts://u@a --broker mqtts://u@b", 2),
+        ("tls://u@a --broker tls://u@b", 2),
+        ("amqps://u@a --to /p", 0),
+        ("mqtts://u@a --broker mqtts://u@b --image i", 2),
+    ] {
+        let folder = folder_with_secret();
+        let arguments = format!("--password-file secret --broker {brokers}");
+        let (_, messages) = generate(folder.path(), &arguments, "");
+        let mut commands = Vec::from_iter(messages.lines().filter(|line| line.starts_with("  ")));
+        commands.retain(|line| line.contains("$(cat "));
+        assert!(commands.len() >= expected, "{messages}");
+        for command in commands {
+            let mut shell = Command::new("/bin/sh");
+            shell.args(["-c", command]).current_dir(&folder).env_clear();
+            let output = shell
+                .env("PATH", &path)
+                .env("TMPDIR", folder.path())
+                .output()
+                .unwrap();
+            let (arguments, rest) = text(&output.stdout).split_once('\n').unwrap();
+            let file = command.split("$(cat ").nth(1).unwrap().split(')').next();
+            let password = std::fs::read_to_string(folder.path().join(file.unwrap())).unwrap();
+            assert!(!arguments.contains(&password), "{command}");
+            assert!(rest.contains(&password), "{command}: {rest}");
         }
     }
 }

@@ -209,7 +209,8 @@ pub struct ClientTarget<'a> {
     pub tls: bool,
     /// The URL, without a login.
     pub url: &'a str,
-    /// The user name and the password, each as a shell word.
+    /// The user name and the password, each as a shell word. The password must not become an
+    /// argument of a program, because every user of the machine can read those.
     pub login: Option<(&'a str, &'a str)>,
     /// The topics, queue, exchange or stream that the route uses.
     pub selection: &'a Selection,
@@ -220,13 +221,6 @@ pub struct ClientTarget<'a> {
 impl ClientTarget<'_> {
     /// The payload of a test message.
     pub const PAYLOAD: &'static str = "21.5";
-
-    /// Formats the login with the client's two flags and a leading space. Empty without a login.
-    #[must_use]
-    pub fn login_flags(&self, user_flag: &str, password_flag: &str) -> String {
-        let flags = |(user, password)| format!(" {user_flag} {user} {password_flag} {password}");
-        self.login.map(flags).unwrap_or_default()
-    }
 }
 
 /// Quotes `text` as one word of a POSIX shell, if it needs quotes.

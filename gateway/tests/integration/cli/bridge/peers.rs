@@ -73,6 +73,49 @@ async fn path_is_read_at_the_printed_address_which_changes_only_if_its_port_is_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn path_needs_the_printed_key_if_the_bridge_logs_in() {
+    let broker = Broker::start().await;
+    let state = tempfile::tempdir().unwrap();
+    let arguments = format!("--from mqtt://gw@{} --topic a --to /plant", broker.private);
+    let bridge = start_bridge(state.path(), &arguments).await;
+    let printed = printed_after(&bridge, "  weida sub --identity ").await;
+    let (file, _) = printed.split_once(' ').unwrap();
+    let file = std::path::Path::new(file.trim_matches('\''));
+    assert_eq!(crate::cli::mode(file), 0o600);
+    let key = Identity::load_or_create(file).unwrap();
+    stop(bridge).await;
+
+    // The key outlasts a restart.
+    let bridge = start_bridge(state.path(), &arguments).await;
+    let printed = printed_after(&bridge, "  weida sub --identity ").await;
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let subscribe = async |identity| {
+        let tls = ClientTls::new(Trust::by_address()).with_identity(identity);
+        let subscriber = runtime.subscriber(tls);
+        subscriber.subscribe("").await.unwrap();
+        subscriber
+            .connect(printed.split_once(' ').unwrap().1)
+            .await
+            .unwrap();
+        subscriber
+    };
+    let stranger = subscribe(Identity::generate().unwrap()).await;
+    let owner = subscribe(key).await;
+    let mut device = broker.client().await;
+    let publish = async || send(&mut device, 0x30, b"\x00\x01a21.5").await;
+    let receive = async {
+        for _ in 0..3 {
+            tokio::select! {
+                biased;
+                Ok(_) = stranger.recv() => panic!("another key has read the broker"),
+                received = owner.recv() => drop(received.unwrap()),
+            }
+        }
+    };
+    repeat_until(publish, receive).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn correcting_the_fingerprint_keeps_the_printed_key_and_the_spool() {
     let broker = Broker::start().await;
     let state = tempfile::tempdir().unwrap();
