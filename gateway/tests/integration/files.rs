@@ -485,6 +485,35 @@ fn cookbook_recipes_are_valid() {
     assert!(read >= 14, "{read}");
 }
 
+/// Anyone can create a key, so such a rule would let strangers command the devices.
+#[test]
+fn no_example_lets_every_key_on_the_network_publish() {
+    let mut open = weida_testkit::book::snippets().unwrap();
+    open.retain(|snippet| {
+        let Ok(file) = snippet.text.parse::<toml::Table>() else {
+            return false;
+        };
+        let tables = |name: &str| {
+            file.get(name)
+                .and_then(toml::Value::as_array)
+                .cloned()
+                .unwrap_or_default()
+        };
+        let has = |table: &toml::Value, key: &str, text: &str| {
+            table
+                .get(key)
+                .is_some_and(|value| value.to_string().contains(text))
+        };
+        let is_exposed = |listener: &toml::Value| {
+            has(listener, "protocol", "weida") && !has(listener, "bind", "127.0.0.1")
+        };
+        let is_open =
+            |rule: &toml::Value| has(rule, "principals", "peer:*") && has(rule, "publish", "");
+        tables("listener").iter().any(is_exposed) && tables("acl").iter().any(is_open)
+    });
+    assert!(open.is_empty(), "{open:#?}");
+}
+
 #[test]
 fn cluster_example_is_valid() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/operations/cluster.md");

@@ -315,9 +315,7 @@ async fn run_file_of(guide: &str) -> Gateway {
     let tables = &guide[guide.find("[[listener]]\nname = \"weida\"").unwrap()..];
     let (tables, _) = tables.split_once("```").unwrap();
     let address = free_address().to_string();
-    let tables = tables
-        .replace("127.0.0.1:7443", &address)
-        .replace("0.0.0.0:7443", &address);
+    let tables = tables.replace("127.0.0.1:7443", &address);
     Gateway::run(&base_config(&tables)).await
 }
 

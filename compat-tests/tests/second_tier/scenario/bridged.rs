@@ -109,7 +109,7 @@ async fn documented_bridge_example_runs() {
     let admin = free_port();
     let replacements = [
         ("mqtts://mosquitto.example", url.as_str()),
-        ("0.0.0.0:7443", "127.0.0.1:0"),
+        ("127.0.0.1:7443", "127.0.0.1:0"),
     ];
     let text = replace_all(documented_config(), &replacements);
     let text = format!("{text}\n[admin]\nbind = \"127.0.0.1:{admin}\"\n");
