@@ -10,6 +10,7 @@ mod registration;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::future::ready;
 use std::hash::{BuildHasher as _, RandomState};
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -51,6 +52,8 @@ const TICK: Duration = Duration::from_secs(1);
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping endpoint waits for the reports of the messages that it has sent.
 const STOP_GRACE: Duration = Duration::from_millis(100);
+/// How long an endpoint that is no longer wanted goes on with the messages that have arrived.
+const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// One SUBSCRIBE of a peer.
 struct Subscriber {
@@ -161,7 +164,7 @@ impl<C: Codec> Queue<C> {
     }
 
     /// Like [`serve`](Self::serve), with a host that can be replaced. This also ends when the
-    /// sender of `hosts` is dropped.
+    /// sender of `hosts` is dropped, after up to 3 s for the messages that have arrived.
     pub async fn serve_reloadable<H: Host<C::Message>>(
         self: &Arc<Self>,
         acceptor: Arc<Acceptor>,
@@ -188,15 +191,17 @@ async fn run<C: Codec, H: Host<C::Message>>(
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut stopped = std::pin::pin!(stop.cancelled());
     let mut is_loaded = false;
+    let mut drain_deadline = None;
     loop {
         producers.start_reads();
         endpoint.start_registrations();
         tokio::select! {
             biased;
             () = &mut stopped => break,
-            changed = hosts.changed() => {
+            changed = hosts.changed(), if drain_deadline.is_none() => {
                 if changed.is_err() {
-                    break;
+                    drain_deadline = Some(Instant::now() + DRAIN_TIME);
+                    continue;
                 }
                 let host = hosts.borrow_and_update().clone();
                 endpoint.reauthorize(host.clone());
@@ -207,6 +212,9 @@ async fn run<C: Codec, H: Host<C::Message>>(
             }
             () = queue.loaded(), if !is_loaded => is_loaded = true,
             now = tick.tick() => {
+                if drain_deadline.is_some_and(|deadline| deadline <= now) {
+                    break;
+                }
                 endpoint.forget_stale(now);
                 endpoint.report_wrong_readers(now);
                 producers.refuse_waiting();
@@ -226,6 +234,8 @@ async fn run<C: Codec, H: Host<C::Message>>(
                     endpoint.handle(event, &mut producers);
                 }
             }
+            // This branch is last, so no event is waiting.
+            () = ready(()), if drain_deadline.is_some() && producers.is_idle() => break,
         }
         tokio::task::coop::consume_budget().await;
     }

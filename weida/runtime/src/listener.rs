@@ -245,16 +245,25 @@ impl Listener {
         Publisher::register(Arc::clone(&self.runtime), &self.table, path)
     }
 
-    /// Like [`Listener::publisher`], but the path may also have a [puller](Listener::puller), which is
-    /// registered before or afterwards. The puller gets what peers push there; it is up to the
-    /// application to publish that.
+    /// Like [`Listener::publisher`], but the path may also have an endpoint that receives, such as a
+    /// [puller](Listener::puller), which is registered before or afterwards. That endpoint gets what
+    /// peers send there; it is up to the application to publish that.
     ///
     /// # Errors
     ///
-    /// Same as [`Listener::replier`], except for a puller at the path.
+    /// Same as [`Listener::replier`], except for an endpoint that receives at the path.
     pub fn shared_publisher(&self, path: &str) -> Result<Publisher> {
         let registration = self.table.register_shared_publisher(path)?;
         Publisher::with_registration(Arc::clone(&self.runtime), &self.table, registration)
+    }
+
+    /// Lets the next endpoint that is registered at `path` replace the one that receives there now,
+    /// so that the path is served without a gap.
+    ///
+    /// The replaced endpoint still returns what has arrived for it, and gets nothing more. A
+    /// publisher or a radio is never replaced.
+    pub fn allow_replacement(&self, path: &str) {
+        self.table.allow_replacement(path);
     }
 
     /// Registers the bound end of a pair at `path`.

@@ -78,6 +78,11 @@ pub trait Inlet<M>: Send + Sync {
     /// Returns whether more messages may be read for [`push`](Self::push).
     fn has_capacity(&self) -> bool;
 
+    /// Returns whether dropping the inlet would lose no message.
+    fn is_empty(&self) -> bool {
+        true
+    }
+
     /// Takes a message. It has a tag if its producer waits for the result.
     fn push(&mut self, tag: Option<u64>, message: M);
 

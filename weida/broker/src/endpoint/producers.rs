@@ -185,6 +185,17 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
         self.inlet.is_some()
     }
 
+    /// Returns whether every message that was accepted has been passed on and answered.
+    pub(super) fn is_idle(&self) -> bool {
+        self.unread.is_empty()
+            && self.unread_unconfirmed.is_empty()
+            && self.reader.is_empty()
+            && self.uncommitted.is_empty()
+            && self.routed.is_empty()
+            && self.reports.is_empty()
+            && self.inlet.as_ref().is_none_or(|inlet| inlet.is_empty())
+    }
+
     fn is_full(&self) -> bool {
         self.queue.state.lock().is_full()
     }

@@ -185,14 +185,12 @@ fn unsubscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -
 
 /// Handles CREDIT. The frame has no response and is ignored unless an acceptor serves the path.
 fn credit(connection: &ServedConnection, header: &CreditHeader<'_>) -> Option<Event> {
-    let Some(queue) = acceptor_queue(connection, header.endpoint) else {
-        if connection.table().has_publisher(header.endpoint) {
-            connection
-                .access()?
-                .report_consumer_at_publisher(header.endpoint);
-        }
-        return None;
-    };
+    if connection.table().has_publisher(header.endpoint)
+        && let Some(access) = connection.access()
+    {
+        access.report_consumer_at_publisher(header.endpoint);
+    }
+    let queue = acceptor_queue(connection, header.endpoint)?;
     let grant = CreditGrant {
         id: connection.id().into(),
         filter: header.filter.to_owned(),

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
@@ -43,9 +44,15 @@ pub(crate) enum EndpointHandler {
 #[derive(Default)]
 struct Endpoints {
     handler: Option<EndpointHandler>,
-    /// Whether the path has a publisher that leaves `handler` to a puller.
+    /// The number of the registration that has set `handler`.
+    owner: u64,
+    /// Whether the next registration replaces `handler`.
+    is_replaceable: bool,
+    /// Whether the path has a publisher that leaves `handler` to an endpoint that receives.
     has_shared_publisher: bool,
 }
+
+static NEXT_REGISTRATION: AtomicU64 = AtomicU64::new(0);
 
 /// The endpoints and subscriptions of a listener or a dialed connection.
 pub(crate) struct EndpointTable {
@@ -104,19 +111,31 @@ impl EndpointTable {
         weida_core::validate_endpoint_path(path)?;
         let mut paths = self.handlers.write();
         let endpoints = paths.entry(path.into()).or_default();
-        let may_share = matches!(handler, EndpointHandler::Puller(_));
-        if endpoints.handler.is_some() || (endpoints.has_shared_publisher && !may_share) {
+        let is_taken = endpoints.handler.is_some() && !endpoints.is_replaceable;
+        let publishes = matches!(handler, EndpointHandler::Publisher);
+        if is_taken || (endpoints.has_shared_publisher && publishes) {
             return Err(Error::AlreadyRegistered);
         }
         endpoints.handler = Some(handler);
+        endpoints.owner = NEXT_REGISTRATION.fetch_add(1, Ordering::Relaxed);
+        endpoints.is_replaceable = false;
         Ok(PathRegistration {
             table: Arc::clone(self),
             path: path.into(),
-            is_shared_publisher: false,
+            number: Some(endpoints.owner),
         })
     }
 
-    /// Like [`EndpointTable::register`], for a publisher beside which the path may have a puller.
+    /// Lets the next registration at `path` replace the current one, unless that is a publisher.
+    pub(crate) fn allow_replacement(&self, path: &str) {
+        if let Some(endpoints) = self.handlers.write().get_mut(path) {
+            endpoints.is_replaceable =
+                !matches!(endpoints.handler, Some(EndpointHandler::Publisher));
+        }
+    }
+
+    /// Like [`EndpointTable::register`], for a publisher beside which the path may have an endpoint
+    /// that receives.
     ///
     /// # Errors
     ///
@@ -128,15 +147,15 @@ impl EndpointTable {
         weida_core::validate_endpoint_path(path)?;
         let mut paths = self.handlers.write();
         let endpoints = paths.entry(path.into()).or_default();
-        let may_share = matches!(endpoints.handler, None | Some(EndpointHandler::Puller(_)));
-        if endpoints.has_shared_publisher || !may_share {
+        let has_publisher = matches!(endpoints.handler, Some(EndpointHandler::Publisher));
+        if endpoints.has_shared_publisher || has_publisher {
             return Err(Error::AlreadyRegistered);
         }
         endpoints.has_shared_publisher = true;
         Ok(PathRegistration {
             table: Arc::clone(self),
             path: path.into(),
-            is_shared_publisher: true,
+            number: None,
         })
     }
 
@@ -247,7 +266,8 @@ impl fmt::Debug for EndpointTable {
 pub(crate) struct PathRegistration {
     table: Arc<EndpointTable>,
     path: Arc<str>,
-    is_shared_publisher: bool,
+    /// See [`Endpoints::owner`]. `None` for a shared publisher.
+    number: Option<u64>,
 }
 
 impl PathRegistration {
@@ -269,10 +289,11 @@ impl Drop for PathRegistration {
     fn drop(&mut self) {
         let mut paths = self.table.handlers.write();
         if let Some(endpoints) = paths.get_mut(&*self.path) {
-            if self.is_shared_publisher {
-                endpoints.has_shared_publisher = false;
-            } else {
-                endpoints.handler = None;
+            match self.number {
+                None => endpoints.has_shared_publisher = false,
+                Some(number) if number == endpoints.owner => endpoints.handler = None,
+                // Another endpoint has replaced this one.
+                Some(_) => {}
             }
             if endpoints.handler.is_none() && !endpoints.has_shared_publisher {
                 paths.remove(&*self.path);

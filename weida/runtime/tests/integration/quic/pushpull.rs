@@ -283,12 +283,12 @@ async fn path_is_matched_byte_for_byte() {
 }
 
 #[tokio::test]
-async fn shared_publisher_admits_only_a_puller_beside_it() {
+async fn shared_publisher_admits_one_receiver_beside_it() {
     let server = Server::start().await;
     let listener = &server.listener;
     let is_registered = |result: Result<(), Error>| matches!(result, Err(Error::AlreadyRegistered));
     let publisher = listener.shared_publisher("/x").unwrap();
-    assert!(is_registered(listener.replier("/x").map(drop)));
+    drop(listener.acceptor("/x").unwrap());
     assert!(is_registered(listener.publisher("/x").map(drop)));
     assert!(is_registered(listener.shared_publisher("/x").map(drop)));
     let puller = listener.puller("/x").unwrap();
@@ -296,8 +296,23 @@ async fn shared_publisher_admits_only_a_puller_beside_it() {
     assert!(is_registered(listener.puller("/x").map(drop)));
     let publisher = listener.shared_publisher("/x").unwrap();
     drop((puller, publisher));
-    let _replier = listener.replier("/x").unwrap();
+    let _publisher = listener.publisher("/x").unwrap();
     assert!(is_registered(listener.shared_publisher("/x").map(drop)));
+}
+
+#[tokio::test]
+async fn replaced_endpoint_leaves_the_path_to_its_successor() {
+    let server = Server::start().await;
+    let listener = &server.listener;
+    let is_taken = || matches!(listener.replier("/x"), Err(Error::AlreadyRegistered));
+    let replaced = listener.acceptor("/x").unwrap();
+    listener.allow_replacement("/x");
+    let successor = listener.puller("/x").unwrap();
+    assert!(is_taken());
+    drop(replaced);
+    assert!(is_taken());
+    drop(successor);
+    assert!(!is_taken());
 }
 
 #[tokio::test]
