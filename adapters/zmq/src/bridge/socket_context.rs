@@ -24,7 +24,7 @@ use weida_engine::{
     SourceHandle, Untrusted,
 };
 
-use super::config::settings::{Side, SocketSettings};
+use super::config::settings::{Side, SinkRoute, SocketSettings};
 use super::framing::routing_id::{RoutingId, RoutingIdOwners};
 use super::handshake_errors::{self, CHECK_HANDSHAKE, remedy_for};
 use super::listener::acl::Permissions;
@@ -69,6 +69,8 @@ pub(crate) struct SocketContext {
     /// The socket's routes, and the state that was last reported to them.
     pub(super) routes: Mutex<(RouteHandles, Option<ConnectionState>)>,
     pub(super) added_outputs: Arc<Mutex<AddedOutputs>>,
+    /// The routes that write to the socket after the last reload, until a PUB socket takes them.
+    pub(super) next_sinks: Mutex<Option<Vec<SinkRoute>>>,
     /// Notified when a reload has been committed.
     pub(super) reloaded: Notify,
     /// The ZeroMQ context, which owns the socket's connection tasks.
@@ -134,6 +136,7 @@ impl SocketContext {
             gate,
             routes: Mutex::default(),
             added_outputs: Arc::default(),
+            next_sinks: Mutex::default(),
             reloaded: Notify::new(),
             zmq_context: context,
             peers: Mutex::default(),

@@ -363,6 +363,17 @@ async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
     gateway.reload_with("subject = 'b'", "subject = 'c'");
     subscribe_and_wait_for_traffic("out.b", 2.0);
     assert_eq!(gateway.get("brokers/feed")["connects"], 1);
+
+    // The publisher gets a second route, with larger messages, and loses its first.
+    let added = "to = { socket = 'screens', topic = 'out.b' }\nmax_message_bytes = '2MiB'";
+    gateway.reload_with("to = { broker = 'nats', subject = 'in' }", added);
+    gateway.reload_with("name = 'out'", "name = 'out'\nenabled = false");
+    wait_until(|| {
+        publisher
+            .try_send(Message::multipart(["topic", "x"]))
+            .unwrap();
+        subscriber.try_recv().is_ok()
+    });
     assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
 }
 

@@ -28,13 +28,13 @@ use weida_engine::{BoxFuture, RouteTableError, SourceHandle};
 
 use super::{SocketRole, ZmqAdapter, max_message_bytes, socket_routes};
 use crate::CurveKey;
-use crate::bridge::ZmqSocket;
 use crate::bridge::config::check::current_allowed_keys;
-use crate::bridge::config::settings::{Side, SocketRoutes};
+use crate::bridge::config::settings::{Side, SinkRoute, SocketRoutes, SocketSettings};
 use crate::bridge::listener::gate::SocketGate;
 use crate::bridge::output::RouteOutput;
 use crate::bridge::routes::forwarder::{NextSource, SourceForwarder};
 use crate::bridge::socket_context::SocketContext;
+use crate::bridge::{SocketPattern, ZmqSocket};
 
 /// Returns whether `plan` changes anything but the routes, the ACL rules and the allowed keys.
 fn changes_socket_settings<R: SocketRole>(plan: &ReloadPlan<'_, ZmqAdapter<R>>) -> bool {
@@ -52,15 +52,19 @@ impl<R: SocketRole> Reloadable<ZmqAdapter<R>> for ZmqSocket {
         if changes_socket_settings::<R>(plan) {
             return Reload::Restart;
         }
+        // A publisher's limit binds only its outputs, and its subscriptions follow the routes.
+        let pattern = self.settings.pattern;
+        if matches!(pattern, SocketPattern::Pub | SocketPattern::XPub) {
+            return Reload::InPlace;
+        }
         // A socket limit above the routes' limits is harmless, because each route enforces its own.
         if max_message_bytes(plan.next) > self.settings.max_message_bytes {
             return Reload::Restart;
         }
         let current = socket_routes(plan.current);
         let next = socket_routes(plan.next);
-        // Only a pipeline or a subscriber can switch to different routes. Other sockets have state
+        // A pipeline or a subscriber can switch to different routes too. Other sockets have state
         // that depends on theirs, such as open requests.
-        let pattern = self.settings.pattern;
         let stays_pipeline = current.is_pipeline(pattern) && next.is_pipeline(pattern);
         let stays_subscriber =
             pattern.has_topics() && !current.sources.is_empty() && !next.sources.is_empty();
@@ -96,7 +100,8 @@ impl<R: SocketRole> Reloadable<ZmqAdapter<R>> for ZmqSocket {
                 is_pipeline: routes.is_pipeline(socket_context.config.pattern),
             })
         };
-        let routes = ReplaceRoutes::new(socket_context, &routes, source, cx)?;
+        let max_bytes = max_message_bytes(plan.next);
+        let routes = ReplaceRoutes::new(socket_context, &routes, source, max_bytes, cx)?;
         Ok(Some(Box::new(ReplaceAccess {
             gate,
             acl: plan.next.acl.clone(),
@@ -154,7 +159,8 @@ impl ZmqSocket {
         let Some(socket_context) = self.socket_context.upgrade() else {
             return Ok(None);
         };
-        let routes = ReplaceRoutes::new(socket_context, routes, None, cx)?;
+        let max_bytes = self.settings.max_message_bytes;
+        let routes = ReplaceRoutes::new(socket_context, routes, None, max_bytes, cx)?;
         Ok(Some(Box::new(routes)))
     }
 }
@@ -196,6 +202,8 @@ struct ReplaceRoutes {
     status_handles: Vec<SourceHandle>,
     /// The outputs of the routes that have new sink handles.
     outputs: Vec<RouteOutput>,
+    /// All routes that write to the socket.
+    sinks: Vec<SinkRoute>,
     cx: ComponentContext,
 }
 
@@ -204,8 +212,13 @@ impl ReplaceRoutes {
         socket_context: Arc<SocketContext>,
         routes: &SocketRoutes,
         source: Option<ReplaceSource>,
+        max_message_bytes: usize,
         cx: ComponentContext,
     ) -> Result<Self, RouteTableError> {
+        let socket = SocketSettings {
+            max_message_bytes,
+            ..SocketSettings::clone(&socket_context.config)
+        };
         let status_handles = routes
             .sources
             .iter()
@@ -213,7 +226,7 @@ impl ReplaceRoutes {
             .collect::<Result<_, _>>()?;
         let mut outputs = Vec::new();
         for end in &routes.sinks {
-            match RouteOutput::new(end.clone(), &socket_context.config, &cx) {
+            match RouteOutput::new(end.clone(), &socket, &cx) {
                 Ok(output) => outputs.push(output),
                 // The reload did not replace this route's handles, so the socket keeps the current
                 // ones.
@@ -226,6 +239,7 @@ impl ReplaceRoutes {
             source,
             status_handles,
             outputs,
+            sinks: routes.sinks.clone(),
             cx,
         })
     }
@@ -250,6 +264,7 @@ impl PreparedReload for ReplaceRoutes {
     fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
         let socket_context = self.socket_context;
         *socket_context.component_context.lock() = self.cx;
+        *socket_context.next_sinks.lock() = Some(self.sinks);
         socket_context.added_outputs.lock().extend(self.outputs);
         if let Some(source) = self.source {
             source.next_source.set(source.forwarder);

@@ -87,7 +87,6 @@ impl Forwarder {
                 socket_context,
                 sinks,
                 subscriptions: SubscriptionTable::new(&socket.limits, routes.sinks.iter()),
-                route_ids: Vec::from_iter(routes.sinks.iter().map(|end| end.route.id.clone())),
             })),
             Dealer | Req if !routes.sinks.is_empty() => {
                 SinkForwarder::Dealer(Box::new(DealerSink::new(socket_context, sinks)))

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use weida_engine::{Delivery, DropCause, Outcome, Principal, Reason, RouteId, remedy};
+use weida_engine::{Delivery, DropCause, Outcome, Principal, Reason, remedy};
 
 use super::subscriptions::SubscriptionTable;
 use crate::bridge::BATCH_MESSAGES;
@@ -32,8 +32,6 @@ pub(crate) struct PubSink {
     pub(crate) socket_context: Arc<SocketContext>,
     pub(crate) sinks: RouteOutputs,
     pub(crate) subscriptions: SubscriptionTable,
-    /// The names of the configured routes, in the order of `subscriptions`.
-    pub(crate) route_ids: Vec<RouteId>,
 }
 
 impl PubSink {
@@ -66,10 +64,7 @@ impl PubSink {
                         self.remove_connections(&[peer.connection]);
                     }
                 }
-                // A route may now have another source, which does not know the subscriptions.
-                () = socket_context.reloaded.notified() => {
-                    self.sync_filters();
-                }
+                () = socket_context.reloaded.notified() => self.follow_reload(),
                 () = peer_drained, if full_peers > 0 => {
                     full_peers = 0;
                     self.retry_now();
@@ -89,7 +84,19 @@ impl PubSink {
         }
     }
 
+    /// Applies the subscriptions to the routes of the last reload, unless that has been done. A route
+    /// may be new or have another source, which does not know them.
+    fn follow_reload(&mut self) {
+        let routes = self.socket_context.next_sinks.lock().take();
+        if let Some(routes) = routes {
+            self.subscriptions.set_routes(&routes);
+            self.sync_filters();
+        }
+    }
+
     fn handle_event(&mut self, event: Received) {
+        // A subscription may be for a route that a reload has just added.
+        self.follow_reload();
         match event {
             Received::Subscribe { prefix, peer, key } => {
                 if let Err(reason) = self.subscribe(&prefix, &peer, key) {
@@ -174,7 +181,7 @@ impl PubSink {
     /// them.
     fn sync_filters(&self) -> bool {
         let mut accepted = true;
-        for (index, route) in self.route_ids.iter().enumerate() {
+        for (index, route) in self.subscriptions.routes().enumerate() {
             let filters = self.subscriptions.required_filters(index);
             accepted &= self
                 .socket_context

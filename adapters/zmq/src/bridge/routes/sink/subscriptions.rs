@@ -7,7 +7,7 @@ use bytes::Bytes;
 use weida_core::Filter;
 use weida_engine::access::account::{Account, Charge, Claim, Priority, Resource, room};
 use weida_engine::config::Limits;
-use weida_engine::{Route, TopicSyntax, WEIDA};
+use weida_engine::{Route, RouteId, TopicSyntax, WEIDA};
 
 use crate::bridge::config::settings::SinkRoute;
 use crate::bridge::framing::frames::FrameLayout;
@@ -75,6 +75,7 @@ pub(crate) struct SubscriptionTable {
 /// The filters that the subscriptions require from one route's source.
 #[derive(Debug)]
 struct RouteFilters {
+    route: RouteId,
     route_filter: Filter,
     syntax: &'static TopicSyntax,
     /// Whether the route also publishes messages without a topic, whose first frame may match any
@@ -91,7 +92,22 @@ impl SubscriptionTable {
         limits: &Limits,
         routes: impl IntoIterator<Item = &'a SinkRoute>,
     ) -> Self {
+        let mut table = Self {
+            limits: limits.clone(),
+            by_connection: HashMap::new(),
+            charges: HashMap::new(),
+            prefixes: BTreeMap::new(),
+            total: 0,
+            sources: Vec::new(),
+        };
+        table.set_routes(routes);
+        table
+    }
+
+    /// Replaces the routes, and keeps all subscriptions.
+    pub(crate) fn set_routes<'a>(&mut self, routes: impl IntoIterator<Item = &'a SinkRoute>) {
         let source = |route: &SinkRoute| RouteFilters {
+            route: route.route.id.clone(),
             route_filter: weida_filter(&route.route),
             syntax: route.topic_separator.syntax(),
             has_untitled: route.frames == FrameLayout::Auto
@@ -101,14 +117,16 @@ impl SubscriptionTable {
                 && route.frames.begins_with_topic(),
             ref_counts: BTreeMap::new(),
         };
-        Self {
-            limits: limits.clone(),
-            by_connection: HashMap::new(),
-            charges: HashMap::new(),
-            prefixes: BTreeMap::new(),
-            total: 0,
-            sources: routes.into_iter().map(source).collect(),
+        self.sources = routes.into_iter().map(source).collect();
+        for prefix in Vec::from_iter(self.prefixes.keys().cloned()) {
+            // A prefix that no route covers any more gets messages again when one does.
+            let _: Result<bool, _> = self.acquire_filters(&prefix);
         }
+    }
+
+    /// Returns the routes in the order of their indices.
+    pub(crate) fn routes(&self) -> impl Iterator<Item = &RouteId> {
+        self.sources.iter().map(|source| &source.route)
     }
 
     /// Charges the connection's next subscription, and all while it has any, to `account`.
