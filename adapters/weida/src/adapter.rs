@@ -131,8 +131,9 @@ impl Adapter for WeidaAdapter {
             return caps;
         }
         let filters = source.filters();
+        let is_queue = source.writer_pattern() == Some(SinkPattern::Queue);
         let mut caps = SourceCaps {
-            node: end_node(check_address(&mut source.weida, binds, cx, out), own_path),
+            node: end_node(check_address(&mut source.weida, binds, cx, out), is_queue),
             own_path,
 
             address: Some(source.weida.clone()),
@@ -224,7 +225,7 @@ impl Adapter for WeidaAdapter {
             caps.texts.initial_status = Some(NOT_CONNECTED);
         }
         SinkCaps {
-            node: end_node(sink.check_address(cx, out), sink.own_path()),
+            node: end_node(sink.check_address(cx, out), pattern == SinkPattern::Queue),
             own_path: sink.own_path(),
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
@@ -270,19 +271,19 @@ impl Adapter for WeidaAdapter {
 }
 
 /// A route's source or destination that binds a path on the weida listeners.
-pub(crate) struct BoundEnd<'a> {
-    pub(crate) route: &'a RouteId,
-    pub(crate) path: String,
+struct BoundEnd<'a> {
+    route: &'a RouteId,
+    path: String,
     /// Whether sites connect to reply there. `pattern` is then `None`.
     sends_requests: bool,
     /// The source's pattern, `Queue` for a queue or its subscriptions, or `None` for a publisher.
-    pub(crate) pattern: Option<SourcePattern>,
+    pattern: Option<SourcePattern>,
     /// Whether the route is the one that writes what peers push to a published path.
     is_peer_writer: bool,
     section: &'a Section,
 }
 
-pub(crate) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
+fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
     let sinks = spec
         .sinks
         .iter()

@@ -120,8 +120,8 @@ pub(crate) enum SinkPattern {
     Request,
     /// The gateway stores the messages in a queue at its path, and gives each to one consumer.
     Queue,
-    /// Peers register durable subscriptions at the gateway's path. The gateway stores each message
-    /// until all matching subscriptions have acknowledged it.
+    /// Like `publish`, and the path also has durable subscriptions. The gateway stores each message
+    /// until all that match have acknowledged it. One writer with this pattern is enough.
     Subscriptions,
 }
 
@@ -269,8 +269,8 @@ impl SinkConfig {
     /// Returns the kind of the path, if other routes can read it.
     pub(crate) fn own_path(&self) -> Option<OwnPath> {
         match self.pattern() {
-            SinkPattern::Publish => Some(OwnPath::Published),
-            SinkPattern::Queue | SinkPattern::Subscriptions => Some(OwnPath::Queue),
+            SinkPattern::Publish | SinkPattern::Subscriptions => Some(OwnPath::Published),
+            SinkPattern::Queue => Some(OwnPath::Queue),
             SinkPattern::Push | SinkPattern::Request => None,
         }
     }
@@ -409,10 +409,10 @@ fn local_node(path: &str) -> GraphNode {
 
 /// Returns the node of an end at `node`. A queue is a node of its own, because the route that
 /// receives from peers at its path feeds it, and does not read it.
-pub(crate) fn end_node(node: GraphNode, own_path: Option<OwnPath>) -> GraphNode {
-    match (node, own_path) {
-        (GraphNode::Local(name), Some(OwnPath::Queue)) => GraphNode::Local(name + " queue"),
-        (node, _) => node,
+pub(crate) fn end_node(node: GraphNode, is_queue: bool) -> GraphNode {
+    match node {
+        GraphNode::Local(name) if is_queue => GraphNode::Local(name + " queue"),
+        node => node,
     }
 }
 

@@ -1,7 +1,8 @@
 //! One weida listener: its UDP socket, its ACL and the endpoints at its paths.
 //!
 //! A path stays bound for as long as a task holds its endpoint. After a reload, the new route for
-//! that path reuses the existing endpoint, so peers do not notice the reload.
+//! that path reuses the existing endpoint, or replaces it if it needs another kind. Either way, the
+//! path is served throughout.
 
 mod access;
 pub(crate) mod acl;
@@ -25,7 +26,7 @@ use weida_engine::access::acl::AclRule;
 use weida_engine::adapter::{ComponentError, InheritedSocket, Instance, RouteStats};
 use weida_engine::config::{Bind, NamedPeer, Size};
 use weida_engine::metrics::{MetricsScope, RefusedCause, label};
-use weida_engine::{BoxFuture, ComponentContext, RouteId};
+use weida_engine::{BoxFuture, ComponentContext};
 
 use self::access::ListenerAccess;
 use self::acl::ListenerAcl;
@@ -57,7 +58,7 @@ struct Namespace {
     acl: ListenerAcl,
     access: Arc<ListenerAccess>,
     endpoints: Mutex<HashMap<String, Endpoint>>,
-    /// The path of a publisher may also have a puller in `endpoints`.
+    /// The path of a publisher may also have one of `endpoints`.
     publishers: Mutex<HashMap<String, BoundPublisher>>,
     /// The paths at which routes publish.
     publish_paths: Arc<ArcSwap<Vec<String>>>,
@@ -75,7 +76,7 @@ struct BoundPublisher {
 }
 
 /// An endpoint that receives from peers.
-enum Endpoint {
+pub(crate) enum Endpoint {
     /// A puller, inside the state that its sources share.
     Puller(Weak<dyn Any + Send + Sync>),
     Replier(Weak<Replier>),
@@ -378,27 +379,15 @@ impl Listener {
         Some((replier, self.namespace.removed.clone()))
     }
 
-    /// Checks that the `path` of a route is not bound by an endpoint with another pattern. Only a
-    /// puller and a publisher, whose `pattern` is `None`, can share a path.
-    pub(crate) fn check_path(
-        &self,
-        route: &RouteId,
-        path: &str,
-        pattern: Option<SourcePattern>,
-    ) -> Result<(), ComponentError> {
-        let endpoints = self.namespace.endpoints.lock();
-        let bound = endpoints.get(path).filter(|endpoint| endpoint.is_bound());
-        let current = match bound {
-            Some(endpoint) => Some(endpoint.pattern()),
-            None => self.bound_publisher(path).map(|_| SourcePattern::Pull),
-        };
-        if current.is_none_or(|current| current == pattern.unwrap_or(SourcePattern::Pull)) {
-            return Ok(());
+    /// Lets the next endpoint at `path` replace the current one, unless that has the pattern `kept`.
+    /// Returns the endpoint that is replaced.
+    pub(crate) fn vacate(&self, path: &str, kept: Option<SourcePattern>) -> Option<Endpoint> {
+        let mut endpoints = self.endpoints();
+        if Some(endpoints.get(path)?.pattern()) == kept {
+            return None;
         }
-        let message = format!("{path} is still bound with another pattern");
-        Err(ComponentError::new(message)
-            .with_help("choose another path, or first reload without any route at this one")
-            .with_key(format!("route.{route}")))
+        self.namespace.paths.allow_replacement(path);
+        endpoints.remove(path)
     }
 
     fn bound_publisher(&self, path: &str) -> Option<Arc<Publisher>> {
@@ -474,8 +463,8 @@ impl Listener {
         endpoints
     }
 
-    /// Returns the endpoint, or logs the failure to bind its path. [`check_path`](Self::check_path)
-    /// should have ruled that failure out.
+    /// Returns the endpoint, or logs the failure to bind its path. [`vacate`](Self::vacate) should
+    /// have ruled that failure out.
     fn ok_or_log<E>(&self, path: &str, endpoint: Result<E, weida::Error>) -> Option<E> {
         let log = |error: &weida::Error| {
             error!(
@@ -488,7 +477,8 @@ impl Listener {
 }
 
 impl Endpoint {
-    fn is_bound(&self) -> bool {
+    /// Returns whether a task still reads the endpoint.
+    pub(crate) fn is_bound(&self) -> bool {
         match self {
             Self::Puller(puller) => puller.strong_count() > 0,
             Self::Replier(replier) => replier.strong_count() > 0,

@@ -1,6 +1,7 @@
 //! Starts and stops the tasks of weida sources and sinks on each reload. Outgoing connections
 //! survive a reload.
 
+mod handover;
 mod headers;
 mod linked;
 mod outgoing;
@@ -19,16 +20,15 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::FutureExt;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::{ConnectionId, Fingerprint};
-use weida_engine::adapter::{ComponentError, ComponentSpec, HubInfo, Incident, OwnPath};
+use weida_engine::adapter::{ComponentError, ComponentSpec, FanOut, HubInfo, Incident, OwnPath};
 use weida_engine::config::NamedPeer;
 use weida_engine::{BoxFuture, ComponentContext, RouteId, RouteTable, SinkHandle};
 
 use self::path::{PathSink, Paths, QueueReader};
-use self::queue::{ActiveQueues, QueueChanges};
+use self::queue::{ActiveQueues, QueueChanges, QueueWriter};
 use self::resync::forward_requests;
 use self::route::WeidaRoute;
 use self::sink::{PublishSink, Publishers};
@@ -90,9 +90,9 @@ impl RouteChanges {
                 changes.sources.push((route, source.config.clone()));
             }
         }
-        for sink in spec.sinks.iter().filter(|sink| !sink.config.is_queue()) {
+        for sink in &spec.sinks {
             let route = WeidaRoute::new(&sink.spec, cx)?;
-            if sink.config.pattern() == SinkPattern::Publish {
+            if sink.config.own_path() == Some(OwnPath::Published) {
                 changes.publish_paths.push(sink.config.weida.clone());
                 if sink.spec.is_peer_writer() {
                     changes.shared_paths.insert(sink.config.weida.clone());
@@ -182,11 +182,20 @@ impl ActiveRoutes {
         let published: HashSet<&String> = publish_paths.iter().collect();
         self.subscribers.retain(|path, _| published.contains(path));
         self.paths.retain(&published, &unchanged);
+        // The old sources keep reading until the new sources and queues have taken their paths over.
+        let old_guards: Vec<_> = self
+            .source_guards
+            .extract_if(|id, _| !unchanged.contains(id))
+            .collect();
         self.start_sources(sources, &mut starter);
         if let Some(queues) = queues {
+            for (inlet, path) in queues.inlets() {
+                self.paths.after_peer_writer(inlet, path);
+            }
             self.queues
                 .apply(queues, table, listeners, context, starter.tasks);
         }
+        drop(old_guards);
         self.start_sinks(sinks, &mut starter);
         for listener in listeners {
             tasks.extend(LinkServer::start(
@@ -245,11 +254,6 @@ impl ActiveRoutes {
         sources: Vec<(Arc<WeidaRoute>, SourceConfig)>,
         starter: &mut Starter<'_>,
     ) {
-        // The old sources keep their paths bound until the new ones have taken them over.
-        let old_guards: Vec<_> = self
-            .source_guards
-            .extract_if(|id, _| !starter.unchanged.contains(id))
-            .collect();
         self.inbound.retain(|id, _| starter.unchanged.contains(id));
         let mut added = HashMap::<Arc<str>, Vec<Arc<SubscribedRoute>>>::new();
         for (route, config) in sources {
@@ -272,7 +276,6 @@ impl ActiveRoutes {
                 .entry(Arc::clone(url))
                 .or_insert_with(connect);
         }
-        drop(old_guards);
         self.subscriptions.retain(|url, subscription| {
             subscription.update(url, added.remove(url).unwrap_or_default(), starter)
         });
@@ -301,10 +304,16 @@ impl ActiveRoutes {
         } else if let Some(path) = config.path() {
             if config.pattern() == SourcePattern::Pull && !route.spec().is_peer_writer() {
                 self.paths.add_reader(Arc::clone(&route), config);
-                if let Some(ended) = self.paths.peer_writer_end(path) {
-                    route.set_predecessor(ended);
-                }
+                self.paths.after_peer_writer(&route, path);
             }
+            let listeners = starter.listeners.iter();
+            let kept = Some(config.pattern());
+            let replaced = listeners.filter_map(|listener| listener.vacate(path, kept));
+            tasks.extend(handover::after_endpoints(
+                &route,
+                replaced.collect(),
+                context,
+            ));
             for listener in starter.listeners {
                 tasks.extend(source_task(
                     &route,
@@ -345,8 +354,8 @@ impl ActiveRoutes {
         for (route, config, sink) in sinks {
             let id = route.id().clone();
             let stop = context.stop_sinks.clone();
-            if config.pattern() == SinkPattern::Publish {
-                self.start_publisher(route, &config.weida, sink, starter);
+            if config.own_path().is_some() {
+                self.start_writer(route, &config, sink, starter);
             } else if config.path().is_some() {
                 let responders = Responders::new(route, config, &sink);
                 self.responders.insert(id, Arc::clone(&responders));
@@ -374,37 +383,54 @@ impl ActiveRoutes {
         }
     }
 
-    fn start_publisher(
+    /// Starts the sink of a route that writes to a path of this gateway, whatever its pattern.
+    fn start_writer(
         &mut self,
         route: Arc<WeidaRoute>,
-        path: &str,
+        config: &SinkConfig,
         sink: SinkHandle,
         starter: &mut Starter<'_>,
     ) {
-        let publishers = Arc::new(Publishers {
-            plain: starter
-                .listeners
-                .iter()
-                .filter_map(|listener| listener.publisher(path, route.stats()))
-                .collect(),
-            gateways: Arc::clone(self.subscribers.entry(path.to_owned()).or_default()),
-            has_readers: route.spec().sink.has_readers(),
-            awaited_readers: Mutex::default(),
-            shortage: Mutex::default(),
-        });
-        starter
-            .table
-            .set_fan_out(route.id(), Arc::<Publishers>::downgrade(&publishers));
+        let path = config.weida.as_str();
         let completer = sink.completer();
-        let requested = Arc::new(Notify::new());
-        publishers.gateways.add_route(&requested);
+        let mut queue = None;
+        let mut requested = Arc::default();
+        if config.is_queue() {
+            queue = Some(self.queues.writer(&route, path, sink.completer()));
+            requested = self.queues.resync_requests(route.id());
+        }
+        let publishes = config.pattern() != SinkPattern::Queue;
+        let mut publishers = Arc::default();
+        if publishes {
+            let durable = queue.as_ref().and_then(QueueWriter::subscriptions);
+            let listeners = starter.listeners.iter();
+            publishers = Arc::new(Publishers {
+                plain: listeners
+                    .filter_map(|listener| listener.publisher(path, route.stats()))
+                    .collect(),
+                gateways: Arc::clone(self.subscribers.entry(path.to_owned()).or_default()),
+                has_readers: route.spec().sink.has_readers(),
+                durable: durable.map(|lease| lease as Arc<dyn FanOut>),
+                ..Publishers::default()
+            });
+            publishers.gateways.add_route(&requested);
+            starter
+                .table
+                .set_fan_out(route.id(), Arc::<Publishers>::downgrade(&publishers));
+        }
         let stop = starter.context.stop_sinks.clone();
-        let publish: BoxFuture<'static, ()> = if publishers.has_readers {
+        let publish: BoxFuture<'static, ()> = if route.spec().sink.has_readers() || queue.is_some()
+        {
             let turn = self.paths.writer_turn(route.id());
             let shutdown = &starter.context.stop_sources;
             let is_peer_writer = route.spec().is_peer_writer();
             let guard = is_peer_writer.then(|| self.paths.peer_writer_guard(path, shutdown));
-            let sink = PathSink::new(route, publishers, sink, self.paths.readers(path));
+            let readers = if publishes {
+                self.paths.readers(path)
+            } else {
+                watch::Sender::default().subscribe()
+            };
+            let sink = PathSink::new(route, publishers, sink, readers, queue);
             let run = sink.run(turn, Arc::clone(&requested), stop);
             Box::pin(run.map(move |()| drop(guard)))
         } else {
@@ -440,12 +466,14 @@ impl ActiveRoutes {
                 Service::Queue(queue.clone()),
             );
         }
+        let mut durable_publishers = HashMap::new();
         for (path, subscribers) in &self.subscribers {
-            let peer_writer = match paths.remove(path) {
-                Some(Service::Route(route)) => Some(route),
-                _ => None,
+            let (services, peer_writer) = match paths.get(path).cloned() {
+                Some(Service::Queue(_)) => (&mut durable_publishers, None),
+                Some(Service::Route(route)) => (&mut paths, Some(route)),
+                _ => (&mut paths, None),
             };
-            paths.insert(
+            services.insert(
                 path.clone(),
                 Service::Publisher {
                     subscribers: Arc::clone(subscribers),
@@ -464,6 +492,7 @@ impl ActiveRoutes {
             .map(|listener| (listener.name().to_owned(), listener.max_message_bytes));
         Services {
             paths,
+            durable_publishers,
             max_message_bytes: limits.collect(),
         }
     }

@@ -3,14 +3,13 @@
 //! A subscription gets no answer on the wire, so only the gateway's operator can be told.
 
 use tracing::warn;
-use weida_broker::QueueKind;
 use weida_core::PeerIdentity;
 
 /// A reader and a pattern that do not fit.
 #[derive(Clone, Copy)]
 pub(crate) enum WrongReader {
     ConsumerAtPublisher,
-    AtQueue(QueueKind),
+    SubscriberAtQueue,
 }
 
 impl WrongReader {
@@ -31,17 +30,13 @@ impl WrongReader {
         };
         let problem = match self {
             Self::ConsumerAtPublisher => {
-                "is a queue consumer, but the pattern is \"publish\", so it misses the messages \
-                 that are published while it is disconnected; set `to.pattern = \"queue\"`, or use \
-                 a subscriber"
+                "is a queue consumer without a durable name, so it misses the messages that are \
+                 published while it is disconnected; set `to.pattern = \"queue\"`, give it a \
+                 name at a path with `pattern = \"subscriptions\"`, or use a subscriber"
             }
-            Self::AtQueue(QueueKind::Shared) => {
+            Self::SubscriberAtQueue => {
                 "is a subscriber, and gets nothing because the pattern is \"queue\"; use a queue \
                  consumer, or `weida consume`"
-            }
-            Self::AtQueue(QueueKind::Subscriptions) => {
-                "has no durable name, and gets nothing because the pattern is \"subscriptions\"; use a \
-                 queue consumer with a `durable_name`, or `weida consume --name`"
             }
         };
         format!("{peer} {problem}")

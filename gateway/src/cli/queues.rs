@@ -26,15 +26,42 @@ enum Command {
         json: bool,
     },
     /// Permanently delete the messages that no consumer holds.
-    Purge {
-        /// Path of a queue or subscription, as printed by `list`.
-        path: String,
-    },
+    Purge(Target),
     /// Delete a durable subscription with its messages.
-    Delete {
-        /// Path of the subscription, as printed by `list`.
-        path: String,
-    },
+    Delete(Target),
+}
+
+#[derive(Debug, Args)]
+struct Target {
+    /// Path of the queue or of the durable subscription, as printed by `list`.
+    path: String,
+    /// Name of a durable subscription at that path.
+    #[arg(long)]
+    name: Option<String>,
+    /// Key of the subscription's owner, if several have that name.
+    #[arg(long, value_name = "KEY", requires = "name")]
+    peer: Option<String>,
+}
+
+impl Target {
+    /// Returns the path by which the admin API knows the target.
+    fn resolve(&self, client: &AdminClient) -> Result<String, Exit> {
+        let Some(name) = &self.name else {
+            return Ok(self.path.clone());
+        };
+        let mut found = client.all_pages("/api/v1/queues", "")?;
+        found.retain(|queue| {
+            queue["parent"] == self.path
+                && queue["name"] == *name
+                && self.peer.as_ref().is_none_or(|key| queue["peer"] == *key)
+        });
+        let problem = match &found[..] {
+            [only] => return Ok(only["path"].as_str().unwrap_or_default().to_owned()),
+            [] => "no such durable subscription; `queues list` shows their names and owners",
+            _ => "several durable subscriptions of that name; select one with `--peer`",
+        };
+        Err(terminal::fail_with(format!("{} has {problem}", self.path)))
+    }
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
@@ -45,12 +72,13 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
             code
         }
     })?;
-    let (action, path) = match &arguments.command {
+    let (action, target) = match &arguments.command {
         Command::List { json } => return list(&client, *json),
-        Command::Purge { path } => ("purge", path),
-        Command::Delete { path } => ("delete", path),
+        Command::Purge(target) => ("purge", target),
+        Command::Delete(target) => ("delete", target),
     };
-    let target = format!("/api/v1/queues:{action}?path={}", percent_encode(path));
+    let path = target.resolve(&client)?;
+    let target = format!("/api/v1/queues:{action}?path={}", percent_encode(&path));
     let result = client.json(Method::Post(""), &target)?;
     Ok(terminal::out(dead_letter::summary(&result, "discard")))
 }
@@ -77,11 +105,16 @@ fn row(queue: &Value) -> [String; 7] {
         .as_f64()
         .map(|seconds| short_duration(seconds as u64));
     let subscription = queue["name"].is_string().then(|| {
-        let [name, peer, parent] = ["name", "peer", "parent"].map(|key| sanitize(&queue[key]));
-        format!("{name} of {peer} at {parent}")
+        let [name, peer] = ["name", "peer"].map(|key| sanitize(&queue[key]));
+        format!("{name} of {peer}")
     });
+    let path = if subscription.is_some() {
+        &queue["parent"]
+    } else {
+        &queue["path"]
+    };
     [
-        sanitize(&queue["path"]),
+        sanitize(path),
         queue["messages"].to_string(),
         queue["unacknowledged"].to_string(),
         queue["bytes"].to_string(),

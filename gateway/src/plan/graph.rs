@@ -63,19 +63,14 @@ pub(crate) fn is_fed(route: &impl Vertex, edges: &[Edge]) -> bool {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum JunctionName<'a> {
-    Published(&'a GraphNode),
-    Queue(&'a GraphNode),
+    Path(&'a GraphNode),
     Replies(&'a RouteId),
     DeadLetters(&'a RouteId),
 }
 
 impl<'a> JunctionName<'a> {
     fn of_path(kind: Option<OwnPath>, node: &'a GraphNode) -> Option<Self> {
-        match kind? {
-            _ if *node == GraphNode::Unknown => None,
-            OwnPath::Published => Some(Self::Published(node)),
-            OwnPath::Queue => Some(Self::Queue(node)),
-        }
+        (kind.is_some() && *node != GraphNode::Unknown).then_some(Self::Path(node))
     }
 
     fn input(route: &'a impl Vertex) -> Option<Self> {

@@ -70,6 +70,12 @@ impl RouteDraft {
         self.sink.handover.receiver == Receiver::Readers { has_peers: false }
     }
 
+    /// Returns whether the destination is a published path that also has durable subscriptions.
+    pub(super) fn has_durable_path(&self) -> bool {
+        self.sink.own_path == Some(OwnPath::Published)
+            && self.sink.handover.confirms == Level::Stored
+    }
+
     pub(super) const fn carries_replies(&self) -> bool {
         matches!(self.own_source, Some(OwnSource::Replies(_)))
     }
@@ -166,12 +172,13 @@ impl RouteDraft {
         self.has_default_policy()
             && confirms
             && !self.sink.expects_live_data
-            && !self.sink.has_readers()
+            && !self.lets_readers_keep()
     }
 
-    /// Returns whether the route leaves that decision to the readers of its path.
+    /// Returns whether the route leaves that decision to the readers of its path. Durable subscriptions
+    /// have no spool, so the route keeps the messages for them.
     pub(super) fn lets_readers_keep(&self) -> bool {
-        self.sink.has_readers() && self.has_default_policy()
+        self.sink.has_readers() && !self.has_durable_path() && self.has_default_policy()
     }
 
     fn keeps(&self) -> Keeps {

@@ -13,8 +13,16 @@ use super::graph::{Edge, Graph};
 use super::guarantee::RouteDraft;
 use super::{DeadLetterDestination, DeadLetterTo, RouteOptions, RouteScope};
 
-/// Describes how the routes that read the published `path` take a message.
-pub(super) fn handover_to_readers(path: &str, scope: RouteScope<'_>) -> Handover {
+/// Describes how the routes that read the published path of `writer` take a message.
+pub(super) fn handover_to_readers(writer: &RouteDraft, scope: RouteScope<'_>) -> Handover {
+    if writer.has_durable_path() {
+        // A subscription can be registered at any time, and confirms a message when it is on disk.
+        return Handover {
+            receiver: Receiver::Readers { has_peers: true },
+            ..writer.sink.handover
+        };
+    }
+    let path = writer.sink.address.as_deref().unwrap_or_default();
     let reason =
         "a route that reads the path confirms a message when it has delivered or spooled it";
     Handover {

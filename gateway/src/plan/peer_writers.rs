@@ -40,12 +40,16 @@ pub(super) fn drafts(drafts: &[RouteDraft], scope: RouteScope<'_>) -> Vec<RouteD
             (route.sink.own_path, &route.sink.address),
         ]
     });
+    let durable: HashSet<&str> = enabled()
+        .filter(|route| route.has_durable_path())
+        .filter_map(|route| route.sink.address.as_deref())
+        .collect();
     let mut added = Vec::new();
     for end in ends {
         if let (Some(OwnPath::Published), Some(path)) = end
             && let Some(rule) = scope.peers.publish.naming_rule(path)
             && taken.insert(path)
-            && let Some(mut writer) = draft(path, rule, scope)
+            && let Some(mut writer) = draft(path, durable.contains(path.as_str()), rule, scope)
         {
             writer.options.max_message_bytes = size_limits.get(path.as_str()).copied();
             added.push(writer);
@@ -55,22 +59,29 @@ pub(super) fn drafts(drafts: &[RouteDraft], scope: RouteScope<'_>) -> Vec<RouteD
 }
 
 /// Returns the route for `path`, whose diagnostics point to the ACL `rule`.
-fn draft(path: &str, rule: &Section, scope: RouteScope<'_>) -> Option<RouteDraft> {
+fn draft(
+    path: &str,
+    is_durable: bool,
+    rule: &Section,
+    scope: RouteScope<'_>,
+) -> Option<RouteDraft> {
     let name = route_name(path);
-    let section = rule.with_only(&[
+    let mut section = rule.with_only(&[
         ("name", name.as_str()),
         ("from.weida", path),
         ("from.pattern", "pull"),
         ("to.weida", path),
     ]);
+    if is_durable {
+        section = section.with_text("to", "pattern", "subscriptions");
+    }
     // The path's other routes have reported any problem with it.
     let mut problems = Diagnostics::default();
     let mut from = ends::read(scope, &section, "from", End::Source, &mut problems)?;
     let mut to = ends::read(scope, &section, "to", End::Sink, &mut problems)?;
     let mut end = scope.of_end(&name);
     let mut source = from.source_caps(scope.instances_of(&from), end, &mut problems);
-    // What routes publish at the path does not reach this source, so they form no cycle with it.
-    source.node = GraphNode::Local(format!("weida {name}"));
+    source.node = source_node(path);
     end.source = Some(&source);
     let sink = to.sink_caps(scope.instances_of(&to), end, &mut problems);
     Some(RouteDraft {
@@ -88,6 +99,12 @@ fn draft(path: &str, rule: &Section, scope: RouteScope<'_>) -> Option<RouteDraft
         sink,
         store_is_durable: scope.settings.store_is_durable,
     })
+}
+
+/// Returns the node of a source that takes what peers push to the published `path`. What routes
+/// publish there does not reach that source, so they form no cycle with it.
+pub(super) fn source_node(path: &str) -> GraphNode {
+    GraphNode::Local(format!("weida {}", route_name(path)))
 }
 
 /// Returns a name that no other path has, and that needs no quotes in a URL or a command.

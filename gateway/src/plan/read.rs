@@ -124,7 +124,7 @@ impl RouteReader<'_> {
             report_mismatch(&section, source_exchange, out);
             return None;
         }
-        Some(RouteDraft {
+        let mut draft = RouteDraft {
             name: RouteId::new(&name?),
             id,
             section,
@@ -138,7 +138,15 @@ impl RouteReader<'_> {
             to,
             sink,
             store_is_durable: self.scope.settings.store_is_durable,
-        })
+        };
+        if draft.has_durable_path()
+            && draft.source.own_path.is_none()
+            && draft.source.address == draft.sink.address
+            && let Some(path) = &draft.sink.address
+        {
+            draft.source.node = peer_writers::source_node(path);
+        }
+        Some(draft)
     }
 
     fn carries_requests(&self, source: Exchange, sink: Exchange, to: Option<&AnyEnd>) -> bool {

@@ -1,7 +1,9 @@
-//! The default `pattern` of a source at a path, which depends on the other routes.
+//! The default `pattern` of an end at a path, which depends on the other routes.
 //!
 //! A route is a reader of its path (`subscribe`), unless it is the only route there and takes every
 //! message. Peers then push straight into it (`pull`), and get its destination's own answer.
+//!
+//! If one writer gives a path durable subscriptions, they get the messages of all its writers.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,16 +11,27 @@ use weida_engine::config::Section;
 
 use super::RouteScope;
 
-/// Returns the `[[route]]` tables, with `pattern = "subscribe"` in each reader that has no pattern.
+/// The keys of a route's destinations.
+const DESTINATIONS: [&str; 3] = ["to", "reply.to", "dead_letter.to"];
+
+/// Returns the `[[route]]` tables, with `pattern = "subscribe"` in each reader that has no pattern, and
+/// `"subscriptions"` in each such writer of a durable path.
 pub(super) fn with_default_patterns(scope: RouteScope<'_>) -> Vec<Section> {
     let routes = scope.root.sections("route");
     let users = PathUsers::new(&routes, scope);
     let complete = |route: &Section| {
-        if users.is_reader(route) {
+        let mut completed = if users.is_reader(route) {
             route.with_text("from", "pattern", "subscribe")
         } else {
             route.clone()
+        };
+        for key in DESTINATIONS {
+            let is_durable = own_path(route, key).is_some_and(|path| users.durable.contains(path));
+            if is_durable && !route.has(&format!("{key}.pattern")) {
+                completed = completed.with_text(key, "pattern", "subscriptions");
+            }
         }
+        completed
     };
     routes.iter().map(complete).collect()
 }
@@ -27,6 +40,8 @@ pub(super) fn with_default_patterns(scope: RouteScope<'_>) -> Vec<Section> {
 #[derive(Default)]
 struct PathUsers<'a> {
     published: HashSet<&'a str>,
+    /// Those among them with durable subscriptions.
+    durable: HashSet<&'a str>,
     /// The paths that routes serve with another pattern, such as a queue.
     served: HashSet<&'a str>,
     /// The number of routes that would get what peers push to each path.
@@ -45,11 +60,13 @@ impl<'a> PathUsers<'a> {
         for route in routes.iter().filter(|route| is_enabled(route)) {
             for key in ["to", "reply.to"] {
                 let paths = match route.text(&format!("{key}.pattern")) {
-                    None | Some("publish") => &mut users.published,
+                    None | Some("publish" | "subscriptions") => &mut users.published,
                     Some(_) => &mut users.served,
                 };
                 paths.extend(own_path(route, key));
             }
+            let durable = DESTINATIONS.map(|key| durable_path(route, key));
+            users.durable.extend(durable.into_iter().flatten());
             let Some(path) = own_path(route, "from") else {
                 continue;
             };
@@ -68,7 +85,10 @@ impl<'a> PathUsers<'a> {
         };
         let is_alone = self.receivers.get(path).is_none_or(|count| *count == 1);
         let can_pull = self.has_listener && is_alone && !route.has("from.topic");
+        // Such a route takes what peers send to the path, as one into a queue does.
+        let is_inlet = durable_path(route, "to") == Some(path);
         lacks_pattern(route)
+            && !is_inlet
             && (self.published.contains(path) || !(can_pull || self.served.contains(path)))
     }
 }
@@ -76,6 +96,13 @@ impl<'a> PathUsers<'a> {
 fn own_path<'a>(route: &'a Section, key: &str) -> Option<&'a str> {
     let address = route.text(&format!("{key}.weida"))?;
     address.starts_with('/').then_some(address)
+}
+
+fn durable_path<'a>(route: &'a Section, key: &str) -> Option<&'a str> {
+    match route.text(&format!("{key}.pattern")) {
+        Some("subscriptions") => own_path(route, key),
+        _ => None,
+    }
 }
 
 fn lacks_pattern(route: &Section) -> bool {

@@ -140,17 +140,23 @@ pub(super) fn all(
 ) -> Vec<Resolved> {
     let mut routes = Vec::from_iter(drafts.iter().map(|_| None::<Resolved>));
     let graph = Graph::new(drafts);
-    let mut feeds = HashMap::<usize, Feed>::new();
+    let mut feeds = HashMap::<usize, [Option<Feed>; 2]>::new();
     for index in graph.upstream_first(&Edge::ALL) {
         let mut draft = drafts[index].clone();
         let mut readers = graph.readers(&drafts[index], Edge::Path);
         if draft.sink.own_path == Some(OwnPath::Published)
-            && readers.any(|reader| reader.options.enabled)
+            && readers.any(|reader| reader.options.enabled && reader.is_reader())
         {
-            let path = draft.sink.address.as_deref().unwrap_or_default();
-            draft.sink.handover = paths::handover_to_readers(path, scope);
+            draft.sink.handover = paths::handover_to_readers(&draft, scope);
         }
-        let feed = feeds.entry(graph.input(&draft)).or_insert_with(|| {
+        // A path's readers get their messages from its writers, and its consumers from the store.
+        let [of_readers, of_others] = feeds.entry(graph.input(&draft)).or_default();
+        let feed = if draft.is_reader() {
+            of_readers
+        } else {
+            of_others
+        };
+        let feed = feed.get_or_insert_with(|| {
             let is_at_path = Edge::to(&draft) == Some(Edge::Path);
             let feeders = graph.feeder_indices(&draft).iter();
             let mut feeders = Vec::from_iter(feeders.flat_map(|feeder| &routes[*feeder]));

@@ -98,7 +98,10 @@ impl RouteSet {
         }
         let successor = self.routes.iter().find(|route| {
             let config = route.config();
-            config.pattern() == Pattern::Pull && config.source.address == removed.sink.address
+            let path = &removed.sink.address;
+            let receives = config.pattern() == Pattern::Pull && config.source.own_path.is_none();
+            // A route that writes to the path is not among its readers.
+            receives && config.source.address == *path && config.sink.address != *path
         });
         successor.map(|route| Arc::clone(route.shared()))
     }

@@ -2,6 +2,7 @@
 
 mod brokers;
 mod clients;
+mod durable_paths;
 mod earlier_folders;
 mod expressions;
 mod files;

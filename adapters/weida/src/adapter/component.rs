@@ -22,7 +22,7 @@ use weida_engine::config::{Bind, Limits, NamedPeer};
 use weida_engine::metrics::MetricsScope;
 use weida_engine::{BoxFuture, Component, ComponentContext, RouteId, RouteTable};
 
-use super::{Spec, WeidaAdapter, bound_ends, paths};
+use super::{Spec, WeidaAdapter, paths};
 use crate::listener::{Listener, max_message_bytes};
 use crate::metrics::{RuntimeMetrics, peer_connections};
 use crate::routes::{ActiveRoutes, RouteChanges};
@@ -361,11 +361,6 @@ impl PreparedUpdate {
             Listener::prepare(instance, old, &shared.context, trusts_all, cx)
         });
         let listeners = listeners.collect::<Result<Vec<_>, _>>()?;
-        for end in bound_ends(spec) {
-            listeners
-                .iter()
-                .try_for_each(|listener| listener.check_path(end.route, &end.path, end.pattern))?;
-        }
         Ok(Self {
             shared: Arc::clone(shared),
             listeners,

@@ -81,9 +81,8 @@ fn path_access(spec: &Spec, rules: &[AclRule]) -> PathAccess {
 
 const fn keys_for(writer: SinkPattern) -> Option<&'static str> {
     match writer {
-        SinkPattern::Publish => Some("pattern = \"subscribe\""),
+        SinkPattern::Publish | SinkPattern::Subscriptions => Some("pattern = \"subscribe\""),
         SinkPattern::Queue => Some("pattern = \"queue\""),
-        SinkPattern::Subscriptions => Some("subscription = \"NAME\""),
         SinkPattern::Push | SinkPattern::Request => None,
     }
 }
@@ -141,6 +140,7 @@ impl<'a> PathUsers<'a> {
         let location = source.section.value("weida");
         match self.written.get(path) {
             Some(pattern) if *pattern == wanted => {}
+            Some(SinkPattern::Subscriptions) if wanted == SinkPattern::Publish => {}
             Some(pattern) => {
                 let help = keys_for(*pattern).map_or_else(
                     || "choose another path; requests need no path between routes".to_owned(),

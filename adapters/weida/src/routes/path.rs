@@ -2,14 +2,15 @@
 //! `docs/guides/paths.md`.
 //!
 //! ```text
-//! writer ─> PathSink ─┬─> reader        writer ─> queue ─┬─> QueueReader ─> reader
-//!                     ├─> reader                         └─> peers
-//!                     └─> peers
+//! writer ─> PathSink ─┬─> reader
+//!                     ├─> peers
+//!                     └─> queue or durable subscriptions ─┬─> QueueReader ─> reader
+//!                                                         └─> peers
 //! ```
 //!
-//! A published path stores nothing. The sink of each writer pushes a copy of the envelope into every
-//! reader, and completes the delivery when all of them have acknowledged it. [`pace`] decides whether
-//! a slow reader makes the writer wait, or spools.
+//! The sink of each writer pushes a copy of the envelope into every reader, and completes the delivery
+//! when all of them have acknowledged it. Durable subscriptions are one more reader, and a queue is the
+//! only one. [`pace`] decides whether a slow route makes the writer wait, or spools.
 //!
 //! A reload may leave one route at a path, into which peers then push directly. That route reads what the
 //! removed writers still have, and takes new pushes when the peers' former route has ended.
@@ -120,9 +121,13 @@ impl Paths {
         guard
     }
 
-    /// Returns the token that is cancelled when the peers' route at `path` has ended, if there is one.
-    pub(super) fn peer_writer_end(&self, path: &str) -> Option<CancellationToken> {
-        self.peer_writers.get(path).map(|(_, ended)| ended.clone())
+    /// Lets `route` take no pushes until the peers' former route at `path` has ended.
+    pub(super) fn after_peer_writer(&self, route: &WeidaRoute, path: &str) {
+        if !route.spec().is_peer_writer()
+            && let Some((_, ended)) = self.peer_writers.get(path)
+        {
+            route.set_predecessor(ended.clone());
+        }
     }
 
     /// Returns the lock that a route holds while it consumes a queue. With it, the route's next

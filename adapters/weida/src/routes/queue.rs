@@ -7,9 +7,9 @@
 mod admin;
 mod host;
 mod room;
-mod sink;
 mod stalled;
 mod store;
+mod writer;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
@@ -37,17 +37,16 @@ use weida_engine::{
 use self::admin::QueueMetrics;
 use self::host::QueueHost;
 use self::room::QueueMemory;
-use self::sink::QueueSink;
 use self::stalled::SiteQueue;
 use self::store::GatewayStore;
+pub(super) use self::writer::{Offer, QueueWriter};
 use crate::config::{SinkConfig, SinkPattern, WeidaConfig, inlets};
 use crate::listener::Listener;
 use crate::mqtt_filter;
 use crate::peer_path;
-use crate::peer_path::PeerPath;
+use crate::routes::handover;
 use crate::routes::headers::EnvelopeCodec;
 use crate::routes::route::WeidaRoute;
-use crate::routes::sent_state::SentState;
 use crate::runtime::RuntimeContext;
 use crate::sites::Sites;
 use crate::wrong_reader::WrongReader;
@@ -183,9 +182,10 @@ impl FanOut for QueueLease {
     }
 
     fn warning(&self) -> Option<String> {
-        if let Some(reader) = self.queue.wrong_reader() {
-            let problem = WrongReader::AtQueue(self.queue.kind());
-            return Some(problem.describe(reader.peer.as_ref()));
+        if self.queue.kind() == QueueKind::Shared
+            && let Some(reader) = self.queue.wrong_reader()
+        {
+            return Some(WrongReader::SubscriberAtQueue.describe(reader.peer.as_ref()));
         }
         let filter = self.queue.find_filter(mqtt_filter::is_suspect)?;
         Some(mqtt_filter::describe(&filter))
@@ -263,9 +263,9 @@ type RouteQueues = Arc<ArcSwap<HashMap<Arc<str>, Arc<QueueLease>>>>;
 pub(crate) struct QueueChanges {
     /// By the name of their spool.
     queues: BTreeMap<RouteId, QueueConfig>,
-    /// The sinks of the routes that are new or changed.
-    sinks: Vec<QueueSink>,
     routes: HashSet<RouteId>,
+    /// Those of `routes` that are new or changed.
+    rebuilt: Vec<RouteId>,
     metrics: MetricsScope,
     listed: Arc<Queues>,
     memory_high: Option<u64>,
@@ -289,7 +289,7 @@ impl QueueChanges {
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
         let mut queues = BTreeMap::new();
-        let mut sinks = Vec::new();
+        let mut rebuilt = Vec::new();
         let mut routes = HashSet::new();
         let inlets = inlets(spec);
         for sink in spec.sinks.iter().filter(|sink| sink.config.is_queue()) {
@@ -320,15 +320,7 @@ impl QueueChanges {
             }
             routes.insert(route.id().clone());
             if rebuilt_routes.contains(route.id()) {
-                sinks.push(QueueSink {
-                    queues: RouteQueues::default(),
-                    path: sink.config.weida.clone(),
-                    peer_path: PeerPath::parse(&sink.config.weida),
-                    route: Arc::clone(route),
-                    sink: cx.sink(route.id())?,
-                    is_inlet,
-                    sent: SentState::default(),
-                });
+                rebuilt.push(route.id().clone());
             }
         }
         if !queues.is_empty() && !cx.routes.can_store_queues() {
@@ -336,12 +328,18 @@ impl QueueChanges {
         }
         Ok(Self {
             queues,
-            sinks,
             routes,
+            rebuilt,
             metrics: cx.metrics.clone(),
             listed: cx.shared(),
             memory_high: spec.settings.memory_high,
         })
+    }
+
+    /// Returns the routes that receive what peers send to a queue, each with the queue's path.
+    pub(super) fn inlets(&self) -> impl Iterator<Item = (&WeidaRoute, &str)> {
+        let queues = self.queues.values();
+        queues.filter_map(|queue| Some((queue.inlet.as_deref()?, &*queue.path)))
     }
 }
 
@@ -365,7 +363,9 @@ impl QueueConfig {
         limits.max_attempts = settings.max_attempts;
         limits.backoff = settings.backoff;
         limits.cache_bytes = default.cache_bytes.min(cache_bytes) / self.siblings;
+        // The route for the path's peers has no keys, and an ACL rule must not change the policy.
         limits.drop_oldest = (self.routes.iter())
+            .filter(|(route, _)| !route.spec().is_peer_writer())
             .all(|(route, _)| route.settings().overflow == Overflow::DropOldest);
         limits
     }
@@ -402,13 +402,18 @@ impl ActiveQueues {
         context: &RuntimeContext,
         tasks: &mut Vec<BoxFuture<'static, ()>>,
     ) {
+        // The old endpoints keep reading until the new ones have taken their paths over.
+        let mut old_endpoints = Vec::new();
         // The removed routes of a queue keep it running until they have drained.
         self.queues.retain(|name, active| {
             let has_listener = |name: &str| listeners.iter().any(|new| new.name() == name);
             let is_configured = changes.queues.contains_key(name);
-            active
-                .endpoints
-                .retain(|listener, _| is_configured && has_listener(listener));
+            let is_kept = |listener: &str| is_configured && has_listener(listener);
+            old_endpoints.extend(
+                active
+                    .endpoints
+                    .extract_if(|listener, _| !is_kept(listener)),
+            );
             !active.ended.is_cancelled()
         });
         let has_route = |id: &RouteId| changes.routes.contains(id);
@@ -436,6 +441,13 @@ impl ActiveQueues {
             let Some(active) = self.queues.get_mut(&name) else {
                 continue;
             };
+            let unserved = (listeners.iter())
+                .filter(|listener| !active.endpoints.contains_key(listener.name()));
+            let replaced = unserved.filter_map(|listener| listener.vacate(&config.path, None));
+            let replaced = Vec::from_iter(replaced);
+            if let Some(inlet) = &config.inlet {
+                tasks.extend(handover::after_endpoints(inlet, replaced, context));
+            }
             for listener in listeners {
                 let next = QueueHost {
                     listener: listener.clone(),
@@ -457,7 +469,7 @@ impl ActiveQueues {
                 }
             }
             for (route, _) in &config.routes {
-                if config.site.is_none() {
+                if config.site.is_none() && config.kind == QueueKind::Shared {
                     table.set_fan_out(route.id(), Arc::<QueueLease>::downgrade(&lease));
                 }
                 by_route
@@ -480,23 +492,37 @@ impl ActiveQueues {
                 compress: config.routes.iter().all(|(_, sink)| sink.compresses()),
             });
         }
+        drop(old_endpoints);
         changes.listed.set(listed);
         self.served = served;
         self.by_route.retain(|id, _| changes.routes.contains(id));
         self.resyncs.retain(|id, _| changes.routes.contains(id));
-        for sink in changes.sinks {
-            let resync = Arc::clone(self.resyncs.entry(sink.route.id().clone()).or_default());
-            self.by_route
-                .insert(sink.route.id().clone(), Arc::clone(&sink.queues));
-            let registrations = self.registrations.entry(sink.path.clone()).or_default();
-            let stop = context.stop_sinks.clone();
-            tasks.push(Box::pin(sink.run(resync, registrations.clone(), stop)));
+        // The replaced sink of a route keeps the queues that it had.
+        for id in changes.rebuilt {
+            self.by_route.insert(id, RouteQueues::default());
         }
         self.registrations
             .retain(|_, channel| channel.sender_count() > 1 || !channel.is_closed());
         for (id, queues) in &self.by_route {
             queues.store(Arc::new(by_route.remove(id).unwrap_or_default()));
         }
+    }
+
+    /// Returns the writer for the new sink of a route that fills the queue at `path`.
+    pub(super) fn writer(
+        &mut self,
+        route: &Arc<WeidaRoute>,
+        path: &str,
+        sink: Completer,
+    ) -> QueueWriter {
+        let queues = Arc::clone(self.by_route.entry(route.id().clone()).or_default());
+        let registrations = self.registrations.entry(path.to_owned()).or_default();
+        QueueWriter::new(Arc::clone(route), path, sink, queues, registrations.clone())
+    }
+
+    /// Returns the signal with which a consumer asks for the state of a route's source.
+    pub(super) fn resync_requests(&mut self, route: &RouteId) -> Arc<Notify> {
+        Arc::clone(self.resyncs.entry(route.clone()).or_default())
     }
 
     /// Keeps messages out of the queue at `path` until the returned guard is dropped.

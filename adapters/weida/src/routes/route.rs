@@ -25,7 +25,7 @@ pub(crate) struct WeidaRoute {
     streams: StreamCount,
     /// The handle from which the others are forked. It never carries a message.
     source: SourceHandle,
-    /// Cancelled when the removed route that received at this route's path has passed on its messages.
+    /// Cancelled when the removed route or endpoint that received at this route's path has passed on its messages.
     predecessor: OnceLock<CancellationToken>,
 }
 

@@ -57,13 +57,15 @@ impl Shortage {
 }
 
 /// The subscribers of one path.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Publishers {
     /// One for each weida listener.
     pub(crate) plain: Vec<Arc<Publisher>>,
     pub(crate) gateways: Arc<Subscribers>,
     /// Whether routes read the path too.
     pub(crate) has_readers: bool,
+    /// The path's durable subscriptions, if it has them.
+    pub(crate) durable: Option<Arc<dyn FanOut>>,
     /// See [`FanOut::awaited_readers`].
     pub(crate) awaited_readers: Mutex<Vec<RouteId>>,
     pub(crate) shortage: Mutex<Shortage>,
@@ -153,12 +155,13 @@ impl Publishers {
 
 impl FanOut for Publishers {
     fn has_subscribers(&self) -> bool {
-        self.has_readers || self.has_peers()
+        self.has_readers || self.durable.is_some() || self.has_peers()
     }
 
     fn peers(&self) -> usize {
         let plain = self.plain.iter().map(|plain| plain.subscriber_count());
-        plain.sum::<usize>() + self.gateways.count()
+        let durable = self.durable.as_ref().map_or(0, |durable| durable.peers());
+        plain.sum::<usize>() + self.gateways.count() + durable
     }
 
     fn awaited_readers(&self) -> Vec<RouteId> {
@@ -179,8 +182,11 @@ impl FanOut for Publishers {
         }
         let mut publishers = self.plain.iter();
         let filter = publishers.find_map(|plain| plain.find_filter(mqtt_filter::is_suspect));
-        let filter = filter.or_else(|| self.gateways.find_filter(mqtt_filter::is_suspect))?;
-        Some(mqtt_filter::describe(&filter))
+        let filter = filter.or_else(|| self.gateways.find_filter(mqtt_filter::is_suspect));
+        match filter {
+            Some(filter) => Some(mqtt_filter::describe(&filter)),
+            None => self.durable.as_ref()?.warning(),
+        }
     }
 
     fn topic_drops(&self) -> Vec<TopicDrops> {

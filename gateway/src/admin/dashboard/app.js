@@ -27,6 +27,12 @@ const MAX_PAYLOAD_CHARS = 65_536;
 const TOKEN_SOURCE =
   "The token is in the file that admin.token_file names, usually admin_token beside the configuration.";
 
+/** Returns the path of a queue, or the name and path of the durable subscription with this API path. */
+function queueName(path) {
+  const queue = store.lists.queues?.items?.find((queue) => queue.path === path);
+  return queue?.parent ? `${visible(queue.name)} at ${visible(queue.parent)}` : visible(path);
+}
+
 /**
  * The views. `name` is the part of the URL after the ID, and `lists` returns API paths by list. One
  * that `needsToken` has nothing to show without one.
@@ -406,13 +412,13 @@ const ACTIONS = {
   },
   async purge(path) {
     const text = "This deletes the messages that wait for a consumer, and cannot be undone.";
-    if (!(await confirmAction(`Purge ${visible(path)}?`, text, "Purge"))) return null;
+    if (!(await confirmAction(`Purge ${queueName(path)}?`, text, "Purge"))) return null;
     const { messages } = await request(`/api/v1/queues:purge?path=${encode(path)}`, "POST");
     return `Messages purged: ${messages}.`;
   },
   async "delete-queue"(path) {
     const text = "This also deletes its messages, and cannot be undone.";
-    if (!(await confirmAction(`Delete the subscription ${visible(path)}?`, text, "Delete"))) return null;
+    if (!(await confirmAction(`Delete the subscription ${queueName(path)}?`, text, "Delete"))) return null;
     await request(`/api/v1/queues:delete?path=${encode(path)}`, "POST");
     return "Subscription deleted.";
   },

@@ -12,7 +12,7 @@ use crate::monitor::GatewayState;
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct PathView {
     path: String,
-    /// `publish`, or `queue` for a queue or durable subscriptions.
+    /// `queue`, or `publish` for any other path, also one with durable subscriptions.
     kind: &'static str,
     /// The routes that write to the path.
     writers: Vec<String>,
@@ -35,6 +35,8 @@ impl PathView {
             let name = route.name().as_str();
             if let Some((kind, path)) = config.sink.own_path.zip(config.sink.address.as_ref()) {
                 let view = paths.entry(path).or_insert_with(|| Self::new(path, kind));
+                // The reader of a durable subscription may have come first.
+                view.kind = Self::kind(kind);
                 view.writers.push(name.to_owned());
                 // All writers of a path have the same peers.
                 view.peers = view.peers.max(route.peers());
@@ -48,13 +50,17 @@ impl PathView {
         paths.into_values().collect()
     }
 
+    const fn kind(kind: OwnPath) -> &'static str {
+        match kind {
+            OwnPath::Published => "publish",
+            OwnPath::Queue => "queue",
+        }
+    }
+
     fn new(path: &str, kind: OwnPath) -> Self {
         Self {
             path: path.to_owned(),
-            kind: match kind {
-                OwnPath::Published => "publish",
-                OwnPath::Queue => "queue",
-            },
+            kind: Self::kind(kind),
             writers: Vec::new(),
             readers: Vec::new(),
             peers: 0,

@@ -4,6 +4,7 @@ use weida_engine::Untrusted;
 use weida_engine::adapter::{QueueInfo, QueueKind};
 
 use super::{Alarm, AlarmCode, alarm};
+use crate::hints::word;
 
 /// The age of the oldest message from which a subscription counts as abandoned, in seconds.
 const MAX_AGE: f64 = 3600.0;
@@ -25,8 +26,10 @@ pub(super) fn abandoned(infos: &[QueueInfo]) -> Option<Alarm> {
     );
     let path = fullest.parent.as_deref()?;
     let remedy = format!(
-        "Start its consumer, or delete it with `weida-gateway queues delete {}`.",
-        crate::hints::word(&fullest.path)
+        "Start its consumer, or delete it with `weida-gateway queues delete {} --name={} --peer={}`.",
+        word(path),
+        word(fullest.name.as_deref()?),
+        word(fullest.peer.as_deref()?)
     );
     Some(alarm(AlarmCode::SubscriptionAbandoned, path, message).with_remedy(&remedy))
 }
@@ -63,6 +66,7 @@ mod tests {
                 kind: QueueKind::Subscription,
                 parent: Some("/prices".into()),
                 name: Some("till".into()),
+                peer: Some("key".into()),
                 consumers,
                 messages,
                 max_messages: 100,
@@ -71,7 +75,8 @@ mod tests {
                 ..QueueInfo::default()
             };
             let names_it = abandoned(&[info]).is_some_and(|alarm| {
-                alarm.message.contains("till") && alarm.remedy.contains("queues delete /4f`")
+                let command = "queues delete /prices --name=till --peer=key`";
+                alarm.message.contains("till") && alarm.remedy.contains(command)
             });
             assert_eq!(names_it, is_raised, "{consumers} {messages} {age}");
         }

@@ -129,7 +129,7 @@ const OTHER_KEYS: &[&str] = &[
     "idempotent = true\nreply_prefix = 'reply'",
 ];
 
-/// A difference that `docs/guides/paths.md` lists.
+/// A difference that `docs/reference/paths.md` lists.
 struct Exception {
     /// The source that gets another guarantee, if the difference is not one of all sources.
     source: Option<&'static str>,

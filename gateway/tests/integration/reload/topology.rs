@@ -107,22 +107,11 @@ async fn rejected_reload_changes_nothing() {
     let mut sink = gateway.sink("down");
     let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
-    for (next, expected) in [
-        (
-            format!(
-                "{PULL}max_hops = 3\n[[listener]]\nname = 'new'\nprotocol = 'weida'\n\
-                 bind = '{address}'"
-            ),
-            "cannot bind",
-        ),
-        (
-            PULL.replace("\"/orders\"", "'/orders', pattern = 'reply'"),
-            "another pattern",
-        ),
-    ] {
-        let error = gateway.prepare(&next).await.unwrap_err().to_string();
-        assert!(error.contains(expected), "{error}");
-    }
+    let next = format!(
+        "{PULL}max_hops = 3\n[[listener]]\nname = 'new'\nprotocol = 'weida'\nbind = '{address}'"
+    );
+    let error = gateway.prepare(&next).await.unwrap_err().to_string();
+    assert!(error.contains("cannot bind"), "{error}");
     assert!(Arc::ptr_eq(&route, &gateway.route("down")));
 
     let pusher = peer.runtime.pusher(peer.client_tls(&gateway));

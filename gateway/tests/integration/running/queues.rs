@@ -153,7 +153,10 @@ async fn each_key_resumes_its_own_subscription_after_a_restart() {
         }
     }
     hub.wait_for("messages", 0);
-    hub.gateway.stdout_of(&format!("queues delete {path}"));
+    assert!(!hub.gateway.stdout_of("queues list").contains(&path));
+    let owner = hub.queue(1)["peer"].as_str().unwrap().to_owned();
+    hub.gateway
+        .stdout_of(&format!("queues delete /events --name site --peer {owner}"));
     assert_eq!(hub.gateway.metric("queue_subscriptions{"), 1.0);
 }
 
@@ -611,9 +614,9 @@ async fn reader_of_the_wrong_kind_is_reported_while_it_is_subscribed() {
         let url = format!("{}{path}", hub.url);
         subscriber.connect(&url).await.unwrap();
     }
-    wait_until(|| warnings() == 3);
+    wait_until(|| warnings() == 2);
     let status = hub.gateway.stdout_of("status");
-    for text in ["/live: the peer", "/jobs: the peer", "/events: the peer"] {
+    for text in ["/live: the peer", "/jobs: the peer"] {
         assert!(status.contains(text), "{status}");
     }
     drop((consumer, subscriber));

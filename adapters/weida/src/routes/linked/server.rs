@@ -288,8 +288,7 @@ impl Grant<'_> {
             return Err(codes::RESTARTING);
         }
         services
-            .paths
-            .get(&self.path)
+            .get(&self.path, &self.purpose)
             .cloned()
             .ok_or(codes::UNKNOWN_ENDPOINT)
     }

@@ -17,8 +17,20 @@ use crate::routes::route::WeidaRoute;
 #[derive(Default)]
 pub(crate) struct Services {
     pub(in crate::routes) paths: HashMap<String, Service>,
+    /// The publishers of the paths that have durable subscriptions in `paths`.
+    pub(in crate::routes) durable_publishers: HashMap<String, Service>,
     /// The size limit of each listener.
     pub(in crate::routes) max_message_bytes: HashMap<String, usize>,
+}
+
+impl Services {
+    /// Returns the service at `path` for a stream with this purpose.
+    pub(super) fn get(&self, path: &str, purpose: &Purpose) -> Option<&Service> {
+        match (purpose, self.durable_publishers.get(path)) {
+            (Purpose::Subscribe { .. }, Some(publisher)) => Some(publisher),
+            _ => self.paths.get(path),
+        }
+    }
 }
 
 /// The route, queue or publisher at one path.

@@ -87,8 +87,9 @@ impl Subscribers {
     /// Passes the subscribers' requests for state to a route, for as long as it keeps `resync`.
     pub(crate) fn add_route(&self, resync: &Arc<Notify>) {
         let mut resyncs = self.resyncs.lock();
-        resyncs.retain(|resync| resync.strong_count() > 0);
-        resyncs.push(Arc::downgrade(resync));
+        let resync = Arc::downgrade(resync);
+        resyncs.retain(|known| known.strong_count() > 0 && !known.ptr_eq(&resync));
+        resyncs.push(resync);
     }
 
     pub(crate) fn count_filters(&self, counts: &mut HashMap<ConnectionId, usize>) {

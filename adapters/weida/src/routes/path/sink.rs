@@ -1,7 +1,8 @@
-//! The sink of a route that publishes at a path which other routes read.
+//! The sink of a route that writes to a path with other routes, durable subscriptions or a queue.
 //!
 //! A message is complete when every matching reader has acknowledged it. A reader for which the writer
-//! does not keep it counts as having done so at once.
+//! does not keep it counts as having done so at once. The queue gets a message first, so that no
+//! other reader has one that it refuses.
 
 use std::collections::{HashSet, VecDeque};
 use std::future::poll_fn;
@@ -17,9 +18,10 @@ use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-use weida_engine::adapter::Flow;
+use weida_broker::OfferError;
+use weida_engine::adapter::{Flow, RouteSpec};
 use weida_engine::engine::{KeepingReaders, Progress, Unroutable, UnroutableBasis};
-use weida_engine::message::reserved::QUEUE_HEADER;
+use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Envelope, MessageId, Outcome,
     Patience, Reason, Resent, RouteId, SinkHandle, SourceKind, Topic, WEIDA,
@@ -32,6 +34,7 @@ use super::readers::Readers;
 use super::resends::{ReaderKeys, Resends};
 use crate::errors::SendFailure;
 use crate::routes::headers::MetadataEncoder;
+use crate::routes::queue::{Offer, QueueWriter};
 use crate::routes::route::WeidaRoute;
 use crate::routes::sink::Publishers;
 use crate::routes::topic::destination_topic;
@@ -49,6 +52,8 @@ const SLOW_TICKS: u64 = 60 * TICKS_PER_SECOND;
 /// How many ticks a closed sink waits for its readers. The route sends the messages again after that.
 /// It must not do so earlier, and it waits ten seconds for a replaced sink.
 const CLOSE_TICKS: u64 = 5 * TICKS_PER_SECOND;
+/// Identifies the queue or the durable subscriptions among the readers.
+const QUEUE_KEY: u64 = 0;
 
 const NO_READER: Reason = Reason::advised(
     "no route that reads the path matches the topic",
@@ -68,8 +73,12 @@ enum Release {
     Untaken,
     Expired,
     Taken,
+    /// The queue has it on disk.
+    Stored,
     /// A reader has restarted or closed, and needs it again.
     Returned,
+    /// The queue has failed to write it.
+    NotStored,
 }
 
 impl Release {
@@ -86,8 +95,9 @@ impl Release {
     const fn outcome(self) -> Outcome {
         match self {
             Self::Taken => Outcome::Accepted,
+            Self::Stored => Outcome::Stored,
             Self::Expired => Outcome::Expired,
-            Self::Untaken | Self::Returned => Outcome::Unavailable,
+            Self::Untaken | Self::Returned | Self::NotStored => Outcome::Unavailable,
         }
     }
 }
@@ -111,6 +121,7 @@ pub(in crate::routes) struct PathSink {
     sink: SinkHandle,
     readers: watch::Receiver<Arc<Readers>>,
     feeds: Feeds,
+    queue: Option<QueueWriter>,
     /// The feeds that get the message that is being offered.
     matching: Vec<usize>,
     /// The deliveries that were taken from the route, but not offered yet.
@@ -122,6 +133,8 @@ pub(in crate::routes) struct PathSink {
     pending: Slab<Pending>,
     resends: Resends,
     acks: Vec<Ack>,
+    /// What readers have done in this step: the tag of a message, the key of a reader, and its result.
+    releases: Vec<(usize, u64, Release)>,
     outcomes: Vec<(DeliveryId, Outcome)>,
     ticks: u64,
     closed_at_tick: Option<u64>,
@@ -135,6 +148,7 @@ impl PathSink {
         publishers: Arc<Publishers>,
         sink: SinkHandle,
         readers: watch::Receiver<Arc<Readers>>,
+        queue: Option<QueueWriter>,
     ) -> Self {
         Self {
             route,
@@ -142,6 +156,7 @@ impl PathSink {
             sink,
             readers,
             feeds: Feeds::default(),
+            queue,
             matching: Vec::new(),
             batch: VecDeque::new(),
             blocked_keys: Vec::new(),
@@ -149,6 +164,7 @@ impl PathSink {
             pending: Slab::new(),
             resends: Resends::default(),
             acks: Vec::new(),
+            releases: Vec::new(),
             outcomes: Vec::new(),
             ticks: 0,
             closed_at_tick: None,
@@ -168,7 +184,11 @@ impl PathSink {
     ) {
         self.sink.set_state(ConnectionState::Connected);
         // Each reader has its own `max_in_flight`, and needs a second to begin spooling.
-        self.sink.set_has_own_window(true);
+        self.sink.set_has_own_window(self.publishers.has_readers);
+        if self.is_per_peer() {
+            // Other sites can take messages, so those for a full queue have to move to the spool.
+            self.sink.set_has_consumers(true);
+        }
         let Some(mut turn) = stop.run_until_cancelled(turn.lock()).await else {
             return;
         };
@@ -206,6 +226,12 @@ impl PathSink {
 
     /// Follows a reload, which has added, changed or removed readers.
     fn update_feeds(&mut self) {
+        if self.sink.is_closed() {
+            // A reader that is gone from here may have moved to the queue of the route's next sink.
+            let unoffered = self.batch.drain(..);
+            self.sink
+                .complete(unoffered.map(|delivery| (delivery.id, Outcome::Unavailable)));
+        }
         let readers = Arc::clone(&self.readers.borrow_and_update());
         self.feeds.update(readers, self.route.spec());
         self.sink.set_keeping_readers(self.keeping_readers());
@@ -245,7 +271,27 @@ impl PathSink {
     }
 
     fn is_waiting(&self) -> bool {
-        self.is_in_outage || !self.batch.is_empty() || !self.feeds.are_idle()
+        self.is_in_outage
+            || !self.batch.is_empty()
+            || !self.feeds.are_idle()
+            || self.queue.as_ref().is_some_and(|queue| !queue.is_idle())
+    }
+
+    fn is_per_peer(&self) -> bool {
+        self.queue.as_ref().is_some_and(QueueWriter::is_per_peer)
+    }
+
+    fn is_queue_ready(&mut self, cx: &mut Context<'_>) -> bool {
+        let queue = self.queue.as_mut();
+        queue.is_none_or(|queue| queue.poll_ready(cx).is_ready())
+    }
+
+    /// To the pace, durable subscriptions are peers that can always go on.
+    const fn pace<'a>(&self, writer: &'a RouteSpec, has_peers: bool) -> Pace<'a> {
+        Pace {
+            writer,
+            has_peers: has_peers || self.queue.is_some(),
+        }
     }
 
     /// Does what can be done now. Returns the number of messages that it has offered, unless it has
@@ -262,8 +308,14 @@ impl PathSink {
         if self.readers.has_changed().unwrap_or(false) {
             self.update_feeds();
         }
-        let offered = self.offer_batch(encoder);
+        let offered = if self.is_queue_ready(cx) {
+            self.offer_batch(encoder)
+        } else {
+            0
+        };
         has_progress |= self.poll_feeds(cx, resync).is_ready();
+        has_progress |= self.poll_queue(cx).is_ready();
+        self.apply_releases();
         self.sink.complete(self.outcomes.drain(..));
         if self.is_waiting() {
             if ticks.poll_tick(cx).is_ready() {
@@ -284,8 +336,9 @@ impl PathSink {
         if self.closed_at_tick.is_some() {
             return Poll::Pending;
         }
-        let taken = if self.batch.is_empty() && !self.is_in_outage {
+        let taken = if self.batch.is_empty() && !self.is_in_outage && self.is_queue_ready(cx) {
             self.blocked_keys.clear();
+            self.queue.iter_mut().for_each(QueueWriter::start_batch);
             // Both conversions keep the allocation.
             let mut batch = Vec::from(std::mem::take(&mut self.batch));
             let taken = self.sink.poll_recv_many(cx, &mut batch, BATCH);
@@ -313,7 +366,8 @@ impl PathSink {
         }
         let writer = self.route.spec();
         let is_kept = writer.route.guarantee(message).is_kept();
-        Pace { writer, has_peers }.must_wait(&self.feeds, is_kept, &self.matching)
+        self.pace(writer, has_peers)
+            .must_wait(&self.feeds, is_kept, &self.matching)
     }
 
     /// Offers messages until one has to wait or a reader's backlog fills, and returns how many.
@@ -326,20 +380,29 @@ impl PathSink {
         while let Some(delivery) = self.batch.pop_front() {
             let message = &*delivery.envelope;
             let topic = self.topic_at_path(message);
+            // The dead letter of a durable subscription returns only to that.
+            let is_for_all = self.queue.is_none()
+                || message.headers.get(SUBSCRIPTION_HEADER).is_none()
+                || !self.has_passed_path(message);
             match &topic {
-                Ok(topic) => {
+                Ok(topic) if is_for_all => {
                     let writer = self.route.spec();
                     self.feeds
                         .find(topic, Resent::of(message), writer, &mut self.matching);
                 }
-                Err(_) => self.matching.clear(),
+                Ok(_) | Err(_) => self.matching.clear(),
             }
             if self.must_wait(message, topic.as_ref().ok(), peers.is_some()) {
                 self.batch.push_front(delivery);
                 break;
             }
             offered += 1;
-            match self.offer(&delivery, topic, peers.as_deref_mut()) {
+            let encoder = if is_for_all {
+                peers.as_deref_mut()
+            } else {
+                None
+            };
+            match self.offer(&delivery, topic, encoder) {
                 Ok(Some(outcome))
                     if outcome == NO_SUBSCRIBER && self.rejects_unread(&delivery.envelope) =>
                 {
@@ -370,8 +433,8 @@ impl PathSink {
             && settings.unroutable(message) == Unroutable::DeadLetter
     }
 
-    /// Gives a message to the matching readers, and to the peers if there is an encoder for them.
-    /// Returns its outcome, or `None` if readers have to acknowledge it first.
+    /// Gives a message to the queue and the matching readers, and to the peers if there is an encoder
+    /// for them. Returns its outcome, or `None` if it has failed or has to be acknowledged first.
     fn offer(
         &mut self,
         delivery: &Delivery,
@@ -387,6 +450,18 @@ impl PathSink {
         let spec = self.route.spec();
         let resent = Resent::of(message);
         let earlier_offer = self.resends.remove(delivery.key, message.id);
+        let index = self.pending.vacant_key();
+        let is_stored = earlier_offer.iter().flatten().any(|key| *key == QUEUE_KEY);
+        let at_queue = match &mut self.queue {
+            Some(queue) if !is_stored => queue.offer(delivery, &topic, index)?,
+            Some(_) | None => Offer::NotNeeded,
+        };
+        if at_queue == Offer::Refused {
+            if let Some(taken_by) = earlier_offer {
+                self.resends.insert(delivery.key, message.id, taken_by);
+            }
+            return Ok(None);
+        }
         let published = match peers {
             Some(encoder) if earlier_offer.is_none() && resent != Some(Resent::ToOrigin) => self
                 .publishers
@@ -401,9 +476,12 @@ impl PathSink {
             SourceKind::AsPlanned | SourceKind::Live => SourceKind::AsPlanned,
             kind @ (SourceKind::Queue | SourceKind::Log) => kind,
         };
-        let tag = self.pending.vacant_key() as AckTag;
+        let tag = index as AckTag;
         let mut taken_by = earlier_offer.unwrap_or_default();
         let mut readers = ReaderKeys::new();
+        if at_queue == Offer::Writing {
+            readers.push(QUEUE_KEY);
+        }
         for &index in &self.matching {
             self.feeds.mark(index);
             let feed = &mut self.feeds[index];
@@ -419,7 +497,15 @@ impl PathSink {
             }
         }
         if readers.is_empty() && taken_by.is_empty() {
-            return Ok(Some(self.outcome_at_peers(delivery, published?, resent)));
+            let published = published?;
+            if at_queue == Offer::NoSubscription
+                && published == NO_SUBSCRIBER
+                && let Some(queue) = &mut self.queue
+            {
+                queue.refuse(delivery, OfferError::NoSubscription);
+                return Ok(None);
+            }
+            return Ok(Some(self.outcome_at_peers(delivery, published, resent)));
         }
         if let Ok(Outcome::Published { dropped, .. }) = published {
             self.route.stats().record_lost_copies(dropped);
@@ -444,12 +530,17 @@ impl PathSink {
         Ok(None)
     }
 
+    /// Returns whether a message comes from a present or former queue at this path, for example as a
+    /// dead letter. It already has its topic.
+    fn has_passed_path(&self, message: &Envelope) -> bool {
+        let path = self.route.spec().sink.address.as_deref();
+        let queue = message.headers.get(QUEUE_HEADER);
+        queue.is_some() && (queue == path || self.is_per_peer())
+    }
+
     fn topic_at_path(&mut self, message: &Envelope) -> Result<Topic, SendFailure> {
         let spec = self.route.spec();
-        // A message of a former queue at this path already has its topic.
-        if let Some(queue) = message.headers.get(QUEUE_HEADER)
-            && spec.sink.address.as_deref() == Some(queue)
-        {
+        if self.has_passed_path(message) {
             return Ok(Topic::new(&WEIDA, message.topic.as_str()));
         }
         if let Some((at_source, at_path)) = &self.last_topic
@@ -494,8 +585,7 @@ impl PathSink {
         outcome
     }
 
-    /// Hands the pushed messages to the readers, and collects the outcomes of those that all of their
-    /// readers have acknowledged.
+    /// Hands the pushed messages to the readers, and collects their acknowledgements.
     fn poll_feeds(&mut self, cx: &Context<'_>, resync: Option<&Notify>) -> Poll<()> {
         self.feeds.poll(cx, |feed, cx| {
             while let Some(resync) = resync
@@ -505,26 +595,54 @@ impl PathSink {
             }
             let progress = feed.poll_acks(cx, &mut self.acks);
             for ack in self.acks.drain(..) {
-                let index = ack.tag as usize;
-                let pending = &mut self.pending[index];
                 let release = Release::of(&ack, feed);
-                if release == Release::Taken {
-                    pending.taken_by.push(feed.key());
-                }
-                pending.release = pending.release.max(release);
-                pending.readers.retain(|key| *key != feed.key());
-                if !pending.readers.is_empty() {
-                    continue;
-                }
-                let pending = self.pending.remove(index);
-                self.outcomes.push((pending.id, pending.release.outcome()));
-                if pending.release == Release::Returned {
-                    self.resends
-                        .insert(pending.key, pending.message, pending.taken_by);
-                }
+                self.releases.push((ack.tag as usize, feed.key(), release));
             }
             progress
         })
+    }
+
+    /// Collects the results of the queue's commits.
+    fn poll_queue(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(queue) = &mut self.queue else {
+            return Poll::Pending;
+        };
+        queue.poll_commits(cx, |index, outcome| {
+            let release = match outcome {
+                Some(Outcome::Stored) => Release::Stored,
+                Some(_) => Release::Taken,
+                None => Release::NotStored,
+            };
+            self.releases.push((index, QUEUE_KEY, release));
+        })
+    }
+
+    /// Collects the outcomes of the messages that all of their readers have released.
+    fn apply_releases(&mut self) {
+        for (index, reader, release) in self.releases.drain(..) {
+            let pending = &mut self.pending[index];
+            if matches!(release, Release::Taken | Release::Stored) {
+                pending.taken_by.push(reader);
+            }
+            pending.release = pending.release.max(release);
+            pending.readers.retain(|key| *key != reader);
+            if !pending.readers.is_empty() {
+                continue;
+            }
+            let pending = self.pending.remove(index);
+            let outcome = pending.release.outcome();
+            if pending.release == Release::NotStored {
+                let path = self.route.spec().sink.address.as_deref();
+                let reason = format!("{}: {}", path.unwrap_or_default(), OfferError::StoreFull);
+                self.sink.fail(pending.id, outcome, reason);
+            } else {
+                self.outcomes.push((pending.id, outcome));
+            }
+            if pending.release >= Release::Returned {
+                self.resends
+                    .insert(pending.key, pending.message, pending.taken_by);
+            }
+        }
     }
 
     fn tick(&mut self) {
@@ -554,10 +672,7 @@ impl PathSink {
             }
             return;
         }
-        let pace = Pace {
-            writer: self.route.spec(),
-            has_peers: self.publishers.has_peers(),
-        };
+        let pace = self.pace(self.route.spec(), self.publishers.has_peers());
         pace.apply(&mut self.feeds);
         // Until a reader holds a message, nothing shows that it matches any.
         let is_in_outage =

@@ -1,9 +1,10 @@
 //! Applies a listener's ACL to a queue, and passes its producers' messages through a route.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use weida::{Acceptor, IncomingTransfer, PeerIdentity, codes};
 use weida_broker::{Host, Inlet, InletResult, QueueKind, ReadError};
 use weida_engine::{Ack, Envelope, SourceHandle, SourceMode};
@@ -65,13 +66,19 @@ impl Host<Envelope> for QueueHost {
     }
 
     fn on_wrong_reader(&self, peer: Option<&PeerIdentity>, path: &str, kind: QueueKind) {
-        WrongReader::AtQueue(kind).warn(path, peer);
+        // Beside durable subscriptions, the path's publisher serves the subscribers.
+        if kind == QueueKind::Shared {
+            WrongReader::SubscriberAtQueue.warn(path, peer);
+        }
     }
 
     fn inlet(&self) -> Option<Box<dyn Inlet<Envelope>>> {
+        let route = self.inlet.clone()?;
+        let predecessor = route.predecessor().cloned();
         Some(Box::new(RouteInlet {
-            source: self.inlet.as_ref()?.source(),
-            route: self.inlet.clone()?,
+            source: route.source(),
+            route,
+            predecessor: predecessor.map(|ended| Box::pin(ended.cancelled_owned())),
             acks: Vec::new(),
         }))
     }
@@ -85,12 +92,18 @@ impl Host<Envelope> for QueueHost {
 struct RouteInlet {
     route: Arc<WeidaRoute>,
     source: SourceHandle,
+    /// Set while a message would overtake those that were pushed before the reload.
+    predecessor: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     acks: Vec<Ack>,
 }
 
 impl Inlet<Envelope> for RouteInlet {
     fn has_capacity(&self) -> bool {
-        has_capacity(&self.source)
+        self.predecessor.is_none() && has_capacity(&self.source)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.source.backlog() == 0
     }
 
     fn push(&mut self, tag: Option<u64>, mut envelope: Envelope) {
@@ -100,6 +113,10 @@ impl Inlet<Envelope> for RouteInlet {
     }
 
     fn poll_results(&mut self, cx: &mut Context<'_>, results: &mut Vec<InletResult>) -> Poll<()> {
+        let predecessor = &mut self.predecessor;
+        if (predecessor.take_if(|ended| ended.as_mut().poll(cx).is_ready())).is_some() {
+            return Poll::Ready(());
+        }
         let progress = self.source.poll_acks(cx, &mut self.acks);
         results.extend(
             self.acks

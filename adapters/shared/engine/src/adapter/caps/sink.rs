@@ -217,9 +217,7 @@ impl SinkCaps {
     /// Returns whether `source` reads the [own path](OwnPath) to which this sink writes.
     #[must_use]
     pub fn is_read_by(&self, source: &SourceCaps) -> bool {
-        self.own_path.is_some()
-            && self.own_path == source.own_path
-            && self.node.is_same_node(&source.node)
+        self.own_path.is_some() && source.own_path.is_some() && self.node.is_same_node(&source.node)
     }
 
     /// Returns whether the destination is a [published](OwnPath::Published) path that routes read.

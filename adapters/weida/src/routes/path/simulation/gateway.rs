@@ -103,17 +103,15 @@ impl Gateway {
     fn start_path(&mut self, writer: usize) {
         let (writer, turn) = &self.writers[writer];
         let publishers = Publishers {
-            plain: Vec::new(),
-            gateways: Arc::default(),
             has_readers: true,
-            awaited_readers: parking_lot::Mutex::default(),
-            shortage: parking_lot::Mutex::default(),
+            ..Publishers::default()
         };
         let sink = PathSink::new(
             writer.weida_route(),
             Arc::new(publishers),
             writer.ends.sink().unwrap(),
             self.published.subscribe(),
+            None,
         );
         let turn = Arc::clone(turn);
         self.tasks
