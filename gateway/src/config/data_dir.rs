@@ -64,7 +64,8 @@ impl Config {
 
 /// Returns whether `data_dir` in the table `[gateway]` comes from an environment variable.
 fn is_from_variable(gateway: &Section) -> bool {
-    gateway.has("data_dir") && gateway.value("data_dir").is_override()
+    let is_override = gateway.has("data_dir") && gateway.value("data_dir").is_override();
+    is_override || gateway.to_json()["data_dir"] != gateway.to_written_json()["data_dir"]
 }
 
 /// Returns the folder that systemd or the container image provides for state.

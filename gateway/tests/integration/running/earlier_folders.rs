@@ -94,6 +94,9 @@ fn edited_data_dir_is_refused_while_the_earlier_folder_has_messages() {
 
     let variable = ("WEIDA_GATEWAY__GATEWAY__DATA_DIR", "disk/worker".as_ref());
     kill(site.start("gateway.toml", &[variable]));
+    site.files.edit(FIRST, "data_dir = 'disk/${WORKER}'");
+    kill(site.start("gateway.toml", &[("WORKER", "7".as_ref())]));
+    site.files.edit("data_dir = 'disk/${WORKER}'", FIRST);
     let text = std::fs::read_to_string(site.files.path("gateway.toml")).unwrap();
     site.files
         .write("other.toml", &text.replace("disk/state", "disk/other"));
