@@ -94,8 +94,9 @@ fn limit(route: &RouteConfig, reader_keeps: bool) -> Option<&'static str> {
 /// Like [`limit`], for the messages of peers. The plan of a reader leaves those out, so only its own keys
 /// and its destination limit them.
 fn limit_for_peers(route: &RouteConfig) -> Option<&'static str> {
-    match route.settings.own_policy {
-        Some(own) if own.plan.best().resends() => None,
-        Some(_) | None => limit(route, false),
+    if route.is_reader() && route.settings.own_keys.max_guarantee.resends() {
+        None
+    } else {
+        limit(route, false)
     }
 }

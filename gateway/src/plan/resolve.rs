@@ -239,7 +239,7 @@ fn resolve(
     route.arrival_columns = stamps.columns().to_vec();
     Some(Resolved {
         stamps,
-        settings: draft.settings(&route, own.own_policy()),
+        settings: draft.settings(&route, own.own_keys()),
         dead_letter_route: dead_letter_route(&draft, feed),
         reply_transform: expressions::compile_reply_transform(&draft, out).map(Arc::new),
         draft,

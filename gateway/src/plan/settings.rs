@@ -5,10 +5,10 @@ use std::time::Duration;
 use weida_engine::adapter::{DeadLetterOverflow, Replies, SinkOrder, Spread};
 use weida_engine::config::{Count, Size};
 use weida_engine::engine::{
-    DeadLetterTarget, DedupSettings, Lifetime, Ordering, Policy, Rate, ReportSettings,
+    DeadLetterTarget, DedupSettings, Lifetime, Ordering, OwnKeys, Rate, ReportSettings,
     RequestSettings, RouteSettings,
 };
-use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, RetainPolicy, Route};
+use weida_engine::{AckOn, DeliveryClass, Guarantee, RetainPolicy, Route};
 
 use super::guarantee::RouteDraft;
 use super::{DeadLetterBounds, DeadLetterTo, RateLimit};
@@ -40,19 +40,23 @@ impl RouteDraft {
         }
     }
 
-    /// Returns [`RouteSettings::own_policy`]. The draft must have nothing from the path's writers.
-    pub(super) fn own_policy(&self) -> Option<Policy> {
-        let one_way = self.one_way();
-        self.is_reader().then(|| Policy {
-            plan: if self.has_lossy_option() {
-                DeliveryPlan::AtMostOnce
-            } else {
-                one_way.plan()
-            },
-            on_unroutable: one_way.on_unroutable(),
-            unroutable_basis: self.unroutable_basis(),
-            dead_letter: one_way.dead_letter_target(),
-        })
+    /// Returns [`RouteSettings::own_keys`]. The draft must have nothing from the writers of its path.
+    pub(super) fn own_keys(&self) -> OwnKeys {
+        let max_guarantee = if self.accepts_loss() || self.has_lossy_option() {
+            Guarantee::AtMostOnce
+        } else if self.sink.handover.reliable.is_yes() {
+            Guarantee::AtLeastOnce
+        } else {
+            Guarantee::UntilSent
+        };
+        let has_unroutable = self.options.on_unroutable.is_some();
+        let default_unroutable = || (self.one_way().on_unroutable(), self.unroutable_basis());
+        OwnKeys {
+            max_guarantee,
+            default_unroutable: (!has_unroutable).then(default_unroutable),
+            has_dead_letter: self.options.dead_letter.to.is_some(),
+            has_ordering: self.section.has("ordering"),
+        }
     }
 
     fn attempt_timeout(&self) -> Duration {
@@ -116,14 +120,14 @@ impl RouteDraft {
     }
 
     /// Returns the engine's settings, except those that depend on the open store and on other routes.
-    pub(super) fn settings(&self, route: &Route, own_policy: Option<Policy>) -> RouteSettings {
+    pub(super) fn settings(&self, route: &Route, own_keys: OwnKeys) -> RouteSettings {
         let options = &self.options;
         let one_way = self.one_way();
         let retry = options.retry;
         RouteSettings {
             requests: self.request_settings(route),
             plan: route.plan,
-            own_policy,
+            own_keys,
             source_is_queue: self.source.origin.flow.is_queue(),
             buffer_messages: options
                 .buffer
@@ -159,7 +163,6 @@ impl RouteDraft {
             reply_timeout: self.sends_requests.then(|| self.attempt_timeout()),
             orders_replies: options.reply.to.is_some() && self.is_ordered(),
             ordering: options.ordering,
-            inherits_ordering: self.is_reader() && !self.section.has("ordering"),
             timeout: one_way.timeout(),
             unresponsive_after: self.attempt_timeout(),
             backoff: (retry.backoff_min.get(), retry.backoff_max.get()),

@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use weida_engine::engine::RouteEnds;
-use weida_engine::{Envelope, SourceHandle, SourceMode, Topic};
+use weida_engine::{Envelope, SourceHandle, SourceKind, SourceMode, Topic};
 
 /// A timer with a longer period also ticks when it starts.
 pub(super) const LONGEST_FIRST_WAIT: Duration = Duration::from_mins(1);
@@ -114,6 +114,7 @@ fn tick(timer: &Timer, source: &mut SourceHandle) {
     *source = timer.ends.source();
     let mut envelope = Envelope::new(timer.topic.clone(), Bytes::new(), Instant::now());
     envelope.source_mode = SourceMode::Redelivers;
+    envelope.source_kind = SourceKind::Timer;
     envelope.arrival = u64::try_from((timer.clock)().as_nanos())
         .ok()
         .and_then(|nanos| nanos.try_into().ok());

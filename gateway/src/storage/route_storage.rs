@@ -10,7 +10,7 @@ use weida_engine::engine::{
     DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
 use weida_engine::store::StoreClock;
-use weida_engine::{DeadLetterInfo, Envelope, Outcome, SourceKind, SourceMode, StoreError};
+use weida_engine::{DeadLetterInfo, Envelope, Outcome, SourceKind, SourceMode, StoreError, Terms};
 
 use super::dead_letter::DeadLetterQueue;
 use super::moves::PendingMoves;
@@ -103,6 +103,7 @@ impl RouteStorage {
                 route: self.settings.load().name.as_str().into(),
             })),
             source_mode: SourceMode::Redelivers,
+            terms: Terms::NONE,
             received_at: Instant::now(),
             prior_age: Duration::ZERO,
             arrival: dead_letter.envelope.arrival_nanos().try_into().ok(),

@@ -5,6 +5,8 @@
 //! the end of an enum, and change no field. Earlier releases cannot decode the new variant, so it
 //! needs a [`FORMAT_VERSION`] that has not been released.
 
+mod source;
+
 use std::borrow::Cow;
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -16,11 +18,12 @@ use serde::{Deserialize, Serialize};
 use weida_engine::message::envelope::{ClaimsRow, SessionRef, SessionRow, Trace};
 use weida_engine::store::{StoreClock, record};
 use weida_engine::{
-    Envelope, GatewayId, Headers, MessageId, Original, Patience, Principal, PriorGuarantee,
-    SourceKind, SourceMode, StoreError, Topic, TopicSyntax, Via,
+    Envelope, GatewayId, Headers, MessageId, Original, Principal, StoreError, Topic, TopicSyntax,
+    Via,
 };
 use weida_store::{FORMAT_VERSION, reads_format};
 
+use self::source::SourceRow;
 use super::clock::provisional_mark;
 use super::route_store::ScopedStore;
 
@@ -123,83 +126,6 @@ impl Lifetime {
     }
 }
 
-/// What the source of a stored message has stated.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Serialize)]
-enum SourceRow {
-    #[default]
-    AsPlanned,
-    Unacknowledged,
-    Live,
-    Queue,
-    Log,
-    ThroughPath(KindRow, PriorGuarantee),
-    /// See [`Envelope::kept_while_room`]. Format 4 has added this.
-    WhileRoom(KindRow, Option<PriorGuarantee>),
-    /// Like `Unacknowledged`, and a reader of the route's path keeps it. Format 4 has added this.
-    PassedOn,
-}
-
-/// The stored form of a [`SourceKind`].
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
-enum KindRow {
-    AsPlanned,
-    Live,
-    Queue,
-    Log,
-}
-
-impl SourceRow {
-    const fn of(envelope: &Envelope) -> Self {
-        let (plain, kind) = match envelope.source_kind {
-            SourceKind::AsPlanned => (Self::AsPlanned, KindRow::AsPlanned),
-            SourceKind::Live => (Self::Live, KindRow::Live),
-            SourceKind::Queue => (Self::Queue, KindRow::Queue),
-            SourceKind::Log => (Self::Log, KindRow::Log),
-        };
-        match envelope.prior_guarantee {
-            _ if envelope.is_kept_while_room() && envelope.is_best_effort() => Self::PassedOn,
-            prior if envelope.is_kept_while_room() => Self::WhileRoom(kind, prior),
-            _ if envelope.is_best_effort() => Self::Unacknowledged,
-            Some(prior) => Self::ThroughPath(kind, prior),
-            None => plain,
-        }
-    }
-
-    /// A row remains until its message is delivered, so the store is a source that redelivers.
-    const fn facts(self) -> (SourceMode, SourceKind) {
-        let kind = match self {
-            Self::Unacknowledged | Self::PassedOn => {
-                return (SourceMode::Unacknowledged, SourceKind::AsPlanned);
-            }
-            Self::AsPlanned => KindRow::AsPlanned,
-            Self::Live => KindRow::Live,
-            Self::Queue => KindRow::Queue,
-            Self::Log => KindRow::Log,
-            Self::ThroughPath(kind, _) | Self::WhileRoom(kind, _) => kind,
-        };
-        let kind = match kind {
-            KindRow::AsPlanned => SourceKind::AsPlanned,
-            KindRow::Live => SourceKind::Live,
-            KindRow::Queue => SourceKind::Queue,
-            KindRow::Log => SourceKind::Log,
-        };
-        (SourceMode::Redelivers, kind)
-    }
-
-    const fn prior_guarantee(self) -> Option<PriorGuarantee> {
-        match self {
-            Self::ThroughPath(_, prior) => Some(prior),
-            Self::WhileRoom(_, prior) => prior,
-            Self::AsPlanned
-            | Self::Unacknowledged
-            | Self::PassedOn
-            | Self::Live
-            | Self::Queue
-            | Self::Log => None,
-        }
-    }
-}
-
 /// The client that sent a stored message.
 ///
 /// The first two variants are encoded like the `Option` that rows without claims were written with.
@@ -289,9 +215,9 @@ impl<'a> MessageRow<'a> {
         }
     }
 
-    /// See [`Envelope::kept_while_room`].
-    pub(crate) const fn is_kept_while_room(&self) -> bool {
-        matches!(self.source, SourceRow::WhileRoom(..) | SourceRow::PassedOn)
+    /// See [`Envelope::is_kept_while_room`].
+    pub(crate) fn is_kept_while_room(&self) -> bool {
+        self.source.is_kept_while_room()
     }
 
     /// Returns a number that all parts of one split message share, or `None` if this is no part.
@@ -335,9 +261,6 @@ impl<'a> MessageRow<'a> {
     pub(crate) fn envelope(self, clock: &StoreClock) -> Option<Envelope> {
         let topic = Topic::from_stored(self.syntax, &self.topic)?;
         let [expires_at, deliver_by] = self.lifetime.limits();
-        let (source_mode, source_kind) = self.source.facts();
-        // The store waits for as long as it takes.
-        let kept_while_room = self.is_kept_while_room().then_some(Patience::Unlimited);
         let mut envelope = Envelope {
             content_type: self.content_type.map(Into::into),
             trace: self
@@ -355,12 +278,9 @@ impl<'a> MessageRow<'a> {
             stored_peer_id: self.peer.map(Into::into),
             id: MessageId::from_parts(self.id.0, self.id.1),
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
-            source_mode,
-            kept_while_room,
-            source_kind,
-            prior_guarantee: self.source.prior_guarantee(),
             ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
         };
+        self.source.restore(&mut envelope)?;
         let age = clock.age(self.received_at, clock.started_at());
         envelope.prior_age = age;
         let is_provisional = clock.provisional(self.received_at).is_some();
@@ -386,9 +306,12 @@ mod tests {
     mod released;
 
     use tokio::time::Instant;
-    use weida_engine::HeaderType;
     use weida_engine::access::auth::Identity;
+    use weida_engine::engine::{DeadLetterTarget, Ordering, Unroutable};
     use weida_engine::message::names::syntax::{STORED, STORED_ADAPTERS};
+    use weida_engine::{
+        DeadLetterInfo, DropCause, Guarantee, HeaderType, SourceKind, Terms, WriterKeys,
+    };
 
     use super::*;
 
@@ -404,7 +327,7 @@ mod tests {
             ..MessageRow::default()
         };
         let value = encode_row(b"key", &row);
-        let expected = b"\x04\x01r\x01tw\x01p\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+        let expected = b"\x05\x01r\x01tw\x01p\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(&value[..value.len() - 4], expected);
     }
 
@@ -492,12 +415,20 @@ mod tests {
         before.name_values.push("json.site", "7").unwrap();
         before.is_part = true;
         before.source_kind = SourceKind::Live;
-        before.prior_guarantee = Some(PriorGuarantee {
-            resends: true,
-            may_be_discarded: false,
-            on_unroutable: Some(weida_engine::engine::Unroutable::DeadLetter),
-            ordering: weida_engine::engine::Ordering::Total,
-        });
+        before.terms = Terms {
+            guarantee: Guarantee::AtLeastOnce,
+            dead_letter: DeadLetterTarget::Store,
+            from_writer: Some(WriterKeys {
+                on_unroutable: Some(Unroutable::DeadLetter),
+                ordering: Ordering::Total,
+            }),
+            ..Terms::NONE
+        };
+        before.dead_letter = Some(Box::new(DeadLetterInfo {
+            reason: DropCause::TooLarge,
+            attempts: 3,
+            route: "first".into(),
+        }));
         before.arrival = NonZeroU64::new(5);
         before.change(|envelope| envelope.payload = "new".into());
         let store = crate::storage::tests::FaultyStore::new().store();
@@ -530,6 +461,7 @@ mod tests {
         assert_eq!(after.arrival, before.arrival);
         assert!(after.is_part && after.source_kind == SourceKind::Live);
         assert!(after.is_kept_by_source());
-        assert_eq!(after.prior_guarantee, before.prior_guarantee);
+        assert_eq!(after.terms, before.terms);
+        assert_eq!(after.dead_letter, before.dead_letter);
     }
 }

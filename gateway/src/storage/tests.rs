@@ -13,7 +13,9 @@ use weida_engine::store::{
     Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreClock, StoreSpace, StoreStats,
     Write,
 };
-use weida_engine::{BoxFuture, DropCause, Envelope, Patience, Store, StoreError, Topic, WEIDA};
+use weida_engine::{
+    BoxFuture, DropCause, Envelope, Keeps, Patience, Store, StoreError, Topic, WEIDA,
+};
 
 use super::dead_letter::IndexLimits;
 use super::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, StoredDeadLetter};
@@ -219,7 +221,7 @@ async fn read_of_the_spool_ends_at_its_bytes() {
 async fn reject(storage: &RouteStorage, topic: &str, reason: &'static str) -> bool {
     let mut envelope = message(topic, 100);
     if topic.starts_with("qos0") {
-        Arc::make_mut(&mut envelope).kept_while_room = Some(Patience::Brief);
+        Arc::make_mut(&mut envelope).terms.kept_as = Keeps::WhileRoom(Patience::Brief);
     }
     let letter = DeadLetter {
         envelope,

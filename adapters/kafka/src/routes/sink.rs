@@ -121,7 +121,7 @@ impl Sink {
         let in_flight = link.status.broker().in_flight().clone();
         let completer = self.handle.completer();
         let mut driver = SinkDriver::new(completer.clone(), in_flight.clone());
-        let mut partitions = Partitions::new(completer, &self.route, self.partitioning, in_flight);
+        let mut partitions = Partitions::new(completer, self.partitioning, in_flight);
         partitions.has_default_compression = self.compression.is_none();
         let Err(failure) = self
             .write(client, &mut producers, &mut driver, &mut partitions, link)

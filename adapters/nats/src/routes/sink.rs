@@ -25,7 +25,7 @@ mod stream;
 mod writer;
 
 use weida_engine::adapter::{ComponentContext, RouteEndSpec};
-use weida_engine::engine::{Ordering, RouteSettings, Unroutable};
+use weida_engine::engine::{Ordering, Unroutable};
 use weida_engine::metrics::Gauge;
 use weida_engine::{HeaderNames, Route, RouteTableError};
 
@@ -42,8 +42,6 @@ struct SinkSettings {
     /// Whether a message to a core subject counts as delivered only if it has a subscriber. Such
     /// messages carry a reply subject, at which the server reports "no responders".
     needs_subscriber: bool,
-    /// The settings of the route's engine.
-    engine: RouteSettings,
     /// Whether the route sets `ordering`.
     is_ordered: bool,
     /// Whether another route watches the bucket.
@@ -70,7 +68,6 @@ pub(crate) fn sink(
             && (spec.checks_subscribers() || !spec.accepts_loss())
             && !spec.route.is_request
             && !spec.carries_dead_letters(),
-        engine: spec.settings.clone(),
         is_ordered: spec.settings.ordering != Ordering::None,
         is_two_way: endpoint.config.is_two_way,
         max_pending: spec.max_pending_replies.max(spec.settings.max_in_flight),

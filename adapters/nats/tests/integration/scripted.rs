@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use weida_engine::engine::{Overflow, RouteSettings, Unroutable};
+use weida_engine::engine::{Overflow, OwnKeys, RouteSettings, Unroutable};
 use weida_engine::metrics::BROKER_DISCONNECTS;
 use weida_engine::{
-    AckOn, DeliveryClass, DropCause, Envelope, MemoryRouteTable, Outcome, Pattern, PriorGuarantee,
-    Route, RouteId, Template, Topic, WEIDA,
+    AckOn, DeliveryClass, DropCause, Envelope, Guarantee, MemoryRouteTable, Outcome, Pattern,
+    Route, RouteId, Template, Topic, WEIDA, WriterKeys,
 };
 use weida_nats::NATS;
 use weida_nats::metrics::{LAME_DUCK, NO_REPLY_SUBJECT, SERVER_ERRORS, SLOW_CONSUMER};
@@ -395,15 +395,15 @@ async fn message_of_a_former_writer_waits_for_a_subscriber() {
     let server = ScriptedServer::bind().await;
     let mut sink = TestEndpoint::new(route("out", Pattern::Pull), Table::new(""));
     let settings = &mut sink.spec.settings;
-    settings.own_policy = Some(settings.policy());
+    settings.own_keys = OwnKeys::NONE;
     let route_table = MemoryRouteTable::new();
     route_table.add_route("out", settings.clone());
     let mut source = route_table.context().source(&"out".into()).unwrap();
     let mut stored = envelope("stored");
-    stored.prior_guarantee = Some(PriorGuarantee {
-        resends: true,
+    stored.terms.guarantee = Guarantee::AtLeastOnce;
+    stored.terms.from_writer = Some(WriterKeys {
         on_unroutable: Some(Unroutable::Retry),
-        ..PriorGuarantee::default()
+        ..WriterKeys::default()
     });
     source.push(None, envelope("live"));
     source.push(None, stored);

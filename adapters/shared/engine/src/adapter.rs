@@ -30,6 +30,7 @@ mod incidents;
 pub mod members;
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
+mod path_reader;
 mod peers;
 pub mod pressure;
 mod queues;

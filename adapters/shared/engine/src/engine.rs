@@ -26,6 +26,7 @@ mod source;
 mod spool_lock;
 pub(crate) mod state;
 mod store;
+pub mod terms;
 #[cfg(test)]
 mod tests;
 
@@ -49,7 +50,7 @@ use tracing::error;
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::call_limit::{CallLimit, CallResult, CallRoom, KeyStanding, OpenCall, TimeoutCause};
 pub use self::counters::{CauseCounts, Counters};
-pub use self::guarantee::{KeepingReaders, Policy, UnroutableBasis};
+pub use self::guarantee::{KeepingReaders, UnroutableBasis};
 #[cfg(feature = "test-util")]
 pub use self::plan_kind::PlanKind;
 pub use self::rate::Rate;
@@ -62,10 +63,12 @@ pub use self::sink::{Call, Completer, Delivery, DeliveryId, SendMode, SinkHandle
 pub use self::source::{REMOVED_FILTER, SourceHandle};
 pub use self::spool_lock::SpoolLock;
 use self::state::{CoreLimits, Pause, RouteCore, SinkState, SourceId, SourceOptions};
+pub(crate) use self::state::{OutcomeClass, classify};
 pub use self::state::{Progress, Status};
 pub use self::store::{
     DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
+pub use self::terms::OwnKeys;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::resync::Resync;

@@ -68,7 +68,7 @@ pub use adapter::route_table::{RouteTable, RouteTableError};
 pub use adapter::scope::{ShutdownSummary, TaskScope};
 pub use adapter::{Adapter, Component, ComponentContext};
 pub use config::backoff::{Backoff, Reconnect};
-pub use engine::guarantee::{DeliveryPlan, Guarantee, Keeps};
+pub use engine::guarantee::DeliveryPlan;
 pub use engine::route::{
     AckOn, ColumnEvaluator, ColumnValue, DeliveryClass, LossDescription, NameEvaluator,
     NameRejected, Pattern, ResponseEvaluator, ResponseStatus, RetainPolicy, Route, TopicMapping,
@@ -79,8 +79,8 @@ pub use engine::{
 };
 pub use futures_core::future::BoxFuture;
 pub use message::envelope::{
-    DeadLetterInfo, Envelope, GatewayId, Original, OriginalParts, Patience, Principal,
-    PriorGuarantee, SessionRef, SourceKind, SourceMode, Trace, Via, ViaError,
+    DeadLetterInfo, Envelope, GatewayId, Original, OriginalParts, Principal, SessionRef,
+    SourceKind, SourceMode, Trace, Via, ViaError,
 };
 pub use message::header_names::HeaderNames;
 pub use message::headers::{HeaderType, Headers, HeadersError};
@@ -96,6 +96,7 @@ pub use message::remedy;
 pub use message::resync::{Resent, ResyncRequests};
 pub use message::route_id::RouteId;
 pub use message::session::SessionKey;
+pub use message::terms::{Guarantee, Keeps, Patience, Terms, WriterKeys};
 pub use message::topic::Topic;
 pub use message::untrusted::Untrusted;
 pub use store::{CommitToken, MemoryStore, Store, StoreError};

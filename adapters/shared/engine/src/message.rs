@@ -24,5 +24,6 @@ pub mod reserved;
 pub mod resync;
 pub(crate) mod route_id;
 pub mod session;
+pub(crate) mod terms;
 pub mod topic;
 pub mod untrusted;

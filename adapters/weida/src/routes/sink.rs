@@ -219,7 +219,6 @@ impl PublishSink {
             .plain
             .first()
             .map_or("", |first| first.path());
-        let settings = &self.route.spec().settings;
         let mut batch = Vec::new();
         let mut outcomes = Vec::new();
         // The route's buffer absorbs a burst. That adds no delay if the source never waits, and if
@@ -257,7 +256,7 @@ impl PublishSink {
                         self.route.stats().record_lost_copies(dropped);
                     }
                     let retries_unroutable =
-                        settings.unroutable(&delivery.envelope) == Unroutable::Retry;
+                        delivery.envelope.terms.on_unroutable == Unroutable::Retry;
                     match published {
                         Ok(Outcome::Published { copies: 0, dropped }) if retries_unroutable => {
                             let outcome = match dropped {

@@ -4,7 +4,9 @@ use tokio::time::Instant;
 use weida_engine::DeliveryClass::{AtLeastOnce, AtMostOnce};
 use weida_engine::adapter::RETURN_SUFFIX;
 use weida_engine::engine::{DeadLetterTarget, Ordering, Overflow, Unroutable};
-use weida_engine::{AckOn, Envelope, Guarantee, PriorGuarantee, RouteId, SourceKind, Topic};
+use weida_engine::{
+    AckOn, Envelope, Guarantee, RouteId, SourceKind, SourceMode, Topic, WriterKeys,
+};
 use weida_gateway::config::{Config, RouteConfig};
 
 use crate::common::config::{assert_valid, codes, load_with, repository_path};
@@ -35,6 +37,15 @@ fn with_routes(routes: &[(&str, &str)]) -> String {
         format!("[[route]]\nname = 'r{index}'\nfrom = {{ {from} }}\nto = {{ {to} }}\n")
     });
     format!("{BROKERS}\n{}", tables.collect::<String>())
+}
+
+/// Returns a message that an at-least-once writer has kept.
+fn kept_message() -> Envelope {
+    let mut message = Envelope::new(Topic::default(), "x".into(), Instant::now());
+    message.source_mode = SourceMode::Redelivers;
+    message.terms.guarantee = Guarantee::AtLeastOnce;
+    message.terms.dead_letter = DeadLetterTarget::Store;
+    message
 }
 
 #[test]
@@ -107,11 +118,7 @@ fn second_writer_weakens_no_key_of_the_first() {
 
 #[test]
 fn writers_cannot_lower_the_guarantee_of_a_stored_message() {
-    let mut stored = Envelope::new(Topic::default(), "x".into(), Instant::now());
-    stored.prior_guarantee = Some(PriorGuarantee {
-        resends: true,
-        ..PriorGuarantee::default()
-    });
+    let stored = kept_message();
     for (source, keys) in [
         ("every = '1s'", ""),
         (SUBJECT, "overflow = 'drop-oldest'"),
@@ -122,21 +129,25 @@ fn writers_cannot_lower_the_guarantee_of_a_stored_message() {
         let (config, _) = load_with(&text, &[]).expect("at most warnings");
         let reader = &config.routes[0].settings;
         assert_eq!(
-            reader.guarantee(&stored),
+            reader.terms(&stored).guarantee,
             Guarantee::AtLeastOnce,
             "{source}"
         );
         assert_eq!(
-            reader.policy_for(&stored).dead_letter,
+            reader.terms(&stored).dead_letter,
             DeadLetterTarget::Store,
             "{source}"
         );
-        assert_eq!(reader.unroutable(&stored), Unroutable::Filter, "{source}");
+        assert_eq!(
+            reader.terms(&stored).on_unroutable,
+            Unroutable::Filter,
+            "{source}"
+        );
     }
     let text = with_routes(&[(A, WRITE), (READ, TO_B)]) + "delivery = 'at-most-once'";
     let reader = &assert_valid(load_with(&text, &[])).routes[1].settings;
     assert_eq!(
-        reader.guarantee(&stored),
+        reader.terms(&stored).guarantee,
         Guarantee::AtMostOnce,
         "its own key can"
     );
@@ -154,21 +165,19 @@ fn stored_message_keeps_the_policy_of_its_writer_until_a_key_replaces_it() {
             .settings
             .clone()
     };
-    for (name, policy) in [
-        ("retry", Unroutable::Retry),
-        ("dead-letter", Unroutable::DeadLetter),
-    ] {
-        let key = format!("on_unroutable = '{name}'");
-        let mut stored = Envelope::new(Topic::default(), "x".into(), Instant::now());
-        let writer = settings(&[(READ, TO_B), (A, WRITE)], &key);
-        stored.prior_guarantee = reader(&key).honour(writer.guarantee_for_readers(&stored));
+    for policy in [Unroutable::Retry, Unroutable::DeadLetter] {
+        let mut stored = kept_message();
+        stored.terms.from_writer = Some(WriterKeys {
+            on_unroutable: Some(policy),
+            ordering: Ordering::None,
+        });
         for keys in ["", "on_unroutable = 'drop'", "delivery = 'at-most-once'"] {
-            assert_eq!(reader(keys).unroutable(&stored), policy, "{keys}");
+            assert_eq!(reader(keys).terms(&stored).on_unroutable, policy, "{keys}");
         }
         let other = reader("on_unroutable = 'dead-letter'");
-        assert_eq!(other.unroutable(&stored), Unroutable::DeadLetter);
+        assert_eq!(other.terms(&stored).on_unroutable, Unroutable::DeadLetter);
         let own = settings(&[(A, WRITE), (READ, TO_B)], "on_unroutable = 'drop'");
-        assert_eq!(own.unroutable(&stored), Unroutable::Drop);
+        assert_eq!(own.terms(&stored).on_unroutable, Unroutable::Drop);
     }
 }
 
@@ -225,8 +234,10 @@ fn message_that_no_reader_matches_waits_only_where_a_peer_may_subscribe() {
     ] {
         let text = with_routes(&[(READ, TO_B), (source, WRITE)]) + rest;
         let (config, _) = load_with(&text, &[]).expect("at most warnings");
+        let mut message = kept_message();
+        message.source_kind = kind;
         assert_eq!(
-            config.routes[1].settings.policy().unroutable(kind),
+            config.routes[1].settings.terms(&message).on_unroutable,
             expected,
             "{source} {rest}"
         );
@@ -405,15 +416,9 @@ fn reader_loses_nothing_because_peers_may_write() {
             assert_eq!(rest(&shared), rest(&alone), "{case}");
             assert_eq!(alone.route.arrival_columns.is_empty(), to != table);
 
-            let mut pushed = Envelope::new(Topic::default(), "x".into(), Instant::now());
-            pushed.prior_guarantee = Some(PriorGuarantee {
-                resends: true,
-                ..PriorGuarantee::default()
-            });
-            let guarantee = shared.settings.guarantee(&pushed);
-            assert_eq!(guarantee, Guarantee::AtLeastOnce, "{case}");
-            let dead_letter = shared.settings.policy_for(&pushed).dead_letter;
-            assert_ne!(dead_letter, DeadLetterTarget::Discard, "{case}");
+            let pushed = shared.settings.terms(&kept_message());
+            assert_eq!(pushed.guarantee, Guarantee::AtLeastOnce, "{case}");
+            assert_ne!(pushed.dead_letter, DeadLetterTarget::Discard, "{case}");
         }
     }
 }

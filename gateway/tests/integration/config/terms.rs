@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use tokio::time::Instant;
-use weida_engine::adapter::{Acks, Flow};
-use weida_engine::engine::{DeadLetterTarget, Overflow, RouteSettings};
-use weida_engine::{Envelope, Guarantee, Keeps, SourceKind, SourceMode, Topic};
+use weida_engine::adapter::Acks;
+use weida_engine::engine::RouteSettings;
+use weida_engine::{Envelope, Keeps, SourceKind, SourceMode, Topic};
 use weida_gateway::config::RouteConfig;
 
 use super::equivalence::{DESTINATIONS, End, GUARANTEE_KEYS, SOURCES, direct_and_split};
@@ -52,70 +52,38 @@ fn enter(route: &RouteConfig, mode: SourceMode) -> Envelope {
     let origin = &route.source.origin;
     if origin.has_storage_times {
         message.source_kind = SourceKind::Log;
+    } else if origin.flow.tick_period().is_some() {
+        message.source_kind = SourceKind::Timer;
     }
-    let keeps = route.settings.plan.keeps().unwrap_or(Keeps::Acknowledged);
-    message.adopt(keeps, origin.acks.is_yes());
+    route.settings.enter(&mut message, origin.acks.is_yes());
     message
 }
 
 /// Returns the copy of a message that has passed from `writer` into `reader`.
 fn pass(message: &Envelope, writer: &RouteConfig, reader: &RouteConfig) -> Envelope {
-    let settings = &reader.settings;
     let mut copy = Envelope::new(Topic::default(), "x".into(), Instant::now());
-    copy.source_kind = match message.source_kind {
-        SourceKind::AsPlanned if writer.source.origin.flow == Flow::Queue => SourceKind::Queue,
-        kind => kind,
-    };
-    let prior = writer.settings.guarantee_for_readers(message);
-    let drops = matches!(
-        settings.overflow,
-        Overflow::DropNewest | Overflow::DropOldest
-    );
-    let is_lossy = reader.accepts_loss() || drops;
-    let is_kept = writer.settings.guarantee(message).is_kept();
-    if is_kept && (!is_lossy || settings.honour(prior).is_some()) {
-        copy.prior_guarantee = settings.honour(prior);
-        copy.source_mode = SourceMode::Redelivers;
-        return copy;
-    }
-    copy.source_mode = message.mode_of_unkept_copy(!is_lossy && settings.plan.best().is_kept());
-    let keeps = match settings.plan.keeps() {
-        Some(Keeps::WhileRoom(_)) => writer.patience_at_readers.map(Keeps::WhileRoom),
-        Some(Keeps::All) => Some(Keeps::All),
-        Some(Keeps::Acknowledged) | None => None,
-    };
-    if let Some(keeps) = keeps {
-        copy.adopt(keeps, false);
-        copy.prior_guarantee = settings.guarantee_for_readers(&copy);
-    }
+    reader.state_facts(writer, message, &mut copy);
+    let has_tag = reader.makes_writer_wait(message);
+    reader.settings.enter(&mut copy, has_tag);
     copy
 }
 
 fn describe(message: &Envelope, settings: &RouteSettings) -> String {
-    let guarantee = settings.guarantee(message);
-    let is_protected = settings.honour(message.prior_guarantee).is_some();
-    let mut text = format!("{guarantee:?}");
-    if settings.tick_period.is_some() && !is_protected && !message.is_best_effort() {
+    let terms = message.terms;
+    assert_eq!(settings.terms(message), terms, "a reload changes nothing");
+    let mut text = format!("{:?}", terms.guarantee);
+    if terms.is_tick {
         text += " tick";
     }
-    if let Some(backpressure) = message.kept_while_room {
+    if let Keeps::WhileRoom(backpressure) = terms.kept_as {
         write!(text, " while room ({backpressure:?})").expect("a string");
     }
-    let overflow = match settings.overflow {
-        Overflow::DropNewest | Overflow::DropOldest if is_protected => Overflow::Block,
-        overflow => overflow,
-    };
-    let dead_letter = match settings.policy_for(message).dead_letter {
-        _ if guarantee == Guarantee::BestEffort => DeadLetterTarget::Discard,
-        DeadLetterTarget::Stop if message.is_kept_while_room() => DeadLetterTarget::Store,
-        target => target,
-    };
-    let prior = settings.honour(message.prior_guarantee).unwrap_or_default();
-    let ordering = settings.ordering.max(prior.ordering);
-    let on_unroutable = settings.unroutable(message);
     format!(
-        "{text}, full: {overflow:?}, unroutable: {on_unroutable:?}, rejected: {dead_letter:?}, \
-         order: {ordering:?}, spool: {:?}",
+        "{text}, full: {:?}, unroutable: {:?}, rejected: {:?}, order: {:?}, spool: {:?}",
+        terms.overflow,
+        terms.on_unroutable,
+        terms.dead_letter,
+        settings.ordering.max(terms.min_ordering),
         settings.spool.when
     )
 }

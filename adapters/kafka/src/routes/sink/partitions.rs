@@ -7,9 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 use weida_engine::metrics::Gauge;
 use weida_engine::sink::{ConnectionEnd, InFlight, Outbox};
-use weida_engine::{
-    Completer, Delivery, DeliveryId, DeliveryPlan, Outcome, Reason, Refusal, Route,
-};
+use weida_engine::{Completer, Delivery, DeliveryId, Outcome, Reason, Refusal};
 use weida_net::{Disconnect, DisconnectKind, Retry, Upload, Uploads};
 
 use crate::client::inspect::{Layout, Limits, Request};
@@ -140,7 +138,6 @@ impl PartitionQueue {
 #[derive(Debug)]
 pub(super) struct Partitions {
     completer: Completer,
-    plan: DeliveryPlan,
     partitioning: Partitioning,
     /// Whether the producer has the default compression, which the sink gives up if it is refused.
     pub(super) has_default_compression: bool,
@@ -163,15 +160,9 @@ pub(super) struct Partitions {
 }
 
 impl Partitions {
-    pub(super) fn new(
-        completer: Completer,
-        route: &Route,
-        partitioning: Partitioning,
-        in_flight: Gauge,
-    ) -> Self {
+    pub(super) fn new(completer: Completer, partitioning: Partitioning, in_flight: Gauge) -> Self {
         Self {
             completer,
-            plan: route.plan,
             partitioning,
             has_default_compression: false,
             is_compression_refused: false,
@@ -224,10 +215,9 @@ impl Partitions {
         let count = topic.partitions.len();
         let envelope = &delivery.envelope;
         let by_key = || java_partition(&ordering_key(envelope), count);
-        let prior = envelope.prior_guarantee.unwrap_or_default();
         let index = match self.partitioning {
             // The route's path had a writer with this ordering when the message was stored.
-            _ if prior.ordering == weida_engine::engine::Ordering::Total => 0,
+            _ if envelope.terms.min_ordering == weida_engine::engine::Ordering::Total => 0,
             Partitioning::Single => 0,
             Partitioning::ByKey => by_key(),
             Partitioning::AsSource => source_partition(envelope, count).unwrap_or_else(by_key),
@@ -480,7 +470,7 @@ impl Partitions {
             } else {
                 let reason = describe(error, &outcome);
                 for InFlight { delivery, .. } in &failed {
-                    let guarantee = self.plan.guarantee_of(&delivery.envelope);
+                    let guarantee = delivery.envelope.terms.guarantee;
                     if !guarantee.resends() && may_have_arrived(error) {
                         queue.outbox.interrupt(delivery);
                     } else {
@@ -538,7 +528,7 @@ fn unix_millis() -> i64 {
 mod tests {
     use futures_util::FutureExt;
     use weida_engine::engine::RouteSettings;
-    use weida_engine::{Envelope, MemoryRouteTable, RouteTable, Template, Topic};
+    use weida_engine::{Envelope, MemoryRouteTable, RouteTable, Topic};
 
     use super::*;
     use crate::topic::KAFKA;
@@ -563,15 +553,10 @@ mod tests {
             ..RouteSettings::default()
         };
         routes.add_route("r", settings);
-        let route = Route::new("r".into(), Template::identity(&KAFKA));
-        let mut source = routes.source(&route.id).unwrap();
-        let mut sink = routes.sink(&route.id).unwrap();
-        let mut partitions = Partitions::new(
-            sink.completer(),
-            &route,
-            Partitioning::ByKey,
-            Gauge::default(),
-        );
+        let mut source = routes.source(&"r".into()).unwrap();
+        let mut sink = routes.sink(&"r".into()).unwrap();
+        let mut partitions =
+            Partitions::new(sink.completer(), Partitioning::ByKey, Gauge::default());
         for (tag, partition) in (0..).zip([0, 0, 0, 1]) {
             let mut keys = ('a'..='z').map(String::from);
             let key = keys.find(|key| java_partition(key.as_bytes(), 2) == partition);

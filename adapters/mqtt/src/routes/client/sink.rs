@@ -521,8 +521,9 @@ impl BrokerSinks {
         let route = &config.route;
         // Without a subscriber, a request gets no reply. A retained message is delivered once the
         // broker has stored it.
-        let prior = delivery.envelope.prior_guarantee.unwrap_or_default();
-        let checks_subscribers = config.needs_subscriber || prior.on_unroutable.is_some();
+        let terms = &delivery.envelope.terms;
+        let checks_subscribers =
+            config.needs_subscriber || (terms.is_unroutable_configured && terms.needs_subscriber());
         let needs_subscriber = request.is_some()
             || (checks_subscribers && !publish.retain && !delivery.envelope.is_one_way);
         let is_reliable = route.may_resend(&delivery.envelope)

@@ -230,7 +230,6 @@ mod tests {
             to,
             allow_headers: HeaderNames::default(),
             needs_subscriber: false,
-            engine: weida_engine::engine::RouteSettings::default(),
             is_ordered: false,
             is_two_way: false,
             max_pending: 1,

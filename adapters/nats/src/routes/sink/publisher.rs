@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::warn;
-use weida_engine::engine::RouteSettings;
 use weida_engine::{AckOn, ConnectionState, Delivery, DropCause, Outcome, SinkHandle};
 use weida_net::Disconnect;
 
@@ -40,8 +39,6 @@ pub(crate) struct Publisher {
     needs_receipt: bool,
     /// Whether every core publish must have a subscriber to count as delivered.
     needs_subscriber: bool,
-    /// Decides that for each message from a path.
-    settings: RouteSettings,
     inbox_prefix: Subject,
     inbox: Inbox,
 }
@@ -62,14 +59,13 @@ impl Publisher {
             stream: StreamOptions::new(broker, config),
             needs_receipt: config.route.ack_on != AckOn::Sent,
             needs_subscriber: config.needs_subscriber,
-            settings: config.engine.clone(),
             inbox_prefix: broker.nats.inbox_prefix.clone(),
             inbox: Inbox::Unused,
         }
     }
 
     fn needs_subscriber(&self, delivery: &Delivery) -> bool {
-        self.needs_subscriber || self.settings.needs_subscriber(&delivery.envelope)
+        self.needs_subscriber || delivery.envelope.terms.needs_subscriber()
     }
 
     /// Returns whether the next core publish has to wait for [`open_inbox`](Self::open_inbox).

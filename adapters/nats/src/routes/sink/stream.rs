@@ -247,8 +247,8 @@ impl StreamSession {
                 }
             }
             let delivery = &writer.driver.unsent()[next];
-            let prior = delivery.envelope.prior_guarantee.unwrap_or_default();
-            let is_ordered = self.options.is_ordered || prior.ordering != Ordering::None;
+            let ordering = delivery.envelope.terms.min_ordering;
+            let is_ordered = self.options.is_ordered || ordering != Ordering::None;
             if !may_pipeline
                 || (is_ordered && self.may_be_replicated)
                 || busy_keys.is_some()

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use super::guarantee::{DeliveryPlan, Keeps};
+use super::guarantee::DeliveryPlan;
 use super::settings::{Lifetime, Overflow, RouteSettings, SpoolPlan, Unroutable};
-use crate::message::envelope::Patience;
+use crate::message::terms::{Keeps, Patience};
 
 /// The settings of a route that decide what happens to a message, without sizes and durations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 pub use super::guarantee::DeliveryClass;
-use super::guarantee::{DeliveryPlan, Guarantee};
+use super::guarantee::DeliveryPlan;
 use crate::dyn_eq::{DynEq, compare_by_value};
 use crate::message::envelope::Envelope;
 use crate::message::header_names::HeaderNames;
@@ -244,21 +244,11 @@ impl Route {
         self.is_request && !envelope.is_one_way
     }
 
-    /// Returns the guarantee of a message.
-    #[must_use]
-    pub const fn guarantee(&self, envelope: &Envelope) -> Guarantee {
-        if self.expects_reply(envelope) {
-            Guarantee::Request
-        } else {
-            self.plan.guarantee_of(envelope)
-        }
-    }
-
     /// Returns whether a sink may have a message sent again that may have arrived. For a request,
     /// only the engine decides that.
     #[must_use]
     pub const fn may_resend(&self, envelope: &Envelope) -> bool {
-        self.guarantee(envelope).resends()
+        !self.expects_reply(envelope) && envelope.terms.guarantee.resends()
     }
 
     /// Renders a message's name at the destination.

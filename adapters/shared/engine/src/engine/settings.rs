@@ -1,18 +1,15 @@
 //! The settings of a route's engine. `docs/reference/configuration/route.md` describes their keys.
 
-mod guarantees;
-
 use std::time::Duration;
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-pub use super::guarantee::DeadLetterTarget;
-use super::guarantee::{DeliveryPlan, Guarantee, Keeps, Policy, UnroutableBasis};
+use super::guarantee::{DeliveryPlan, UnroutableBasis};
 use super::rate::Rate;
+use super::terms::OwnKeys;
 use crate::message::envelope::{Envelope, SourceKind};
-pub use crate::message::policy::{Ordering, Unroutable};
+pub use crate::message::policy::{DeadLetterTarget, Ordering, Overflow, Unroutable};
+use crate::message::terms::{Guarantee, Keeps};
 
 /// The writes of a route whose source can wait for them get an eighth of the size of its buffer.
 const OCCASIONAL_SPOOL_DIVISOR: usize = 8;
@@ -31,9 +28,8 @@ pub struct RouteSettings {
     pub requests: Option<RequestSettings>,
     /// The guarantees of one-way messages.
     pub plan: DeliveryPlan,
-    /// For a reader of a published path, what its own keys and its destination alone would give. This
-    /// limits a message's [`prior_guarantee`](Envelope::prior_guarantee).
-    pub own_policy: Option<Policy>,
+    /// The keys that may lower the [terms](super::terms) that a message has already.
+    pub own_keys: OwnKeys,
     /// Whether messages wait safely at the source while the route takes none.
     pub source_is_queue: bool,
     /// The maximum number of messages in memory, besides those in flight.
@@ -90,8 +86,6 @@ pub struct RouteSettings {
     pub orders_replies: bool,
     /// Which messages keep their order.
     pub ordering: Ordering,
-    /// Whether `ordering` comes from the writers of a path. Stored messages then keep a stricter one.
-    pub inherits_ordering: bool,
     /// How long a one-way message may wait. Time does not count while the destination is
     /// disconnected or accepts no messages. `lifetime` counts all time.
     pub timeout: Option<Duration>,
@@ -130,7 +124,7 @@ impl Default for RouteSettings {
         Self {
             requests: None,
             plan: DeliveryPlan::AtLeastOnce(Keeps::Acknowledged),
-            own_policy: None,
+            own_keys: OwnKeys::ALL,
             source_is_queue: false,
             buffer_messages: 4096,
             buffer_bytes: 16 << 20,
@@ -155,7 +149,6 @@ impl Default for RouteSettings {
             reply_timeout: None,
             orders_replies: false,
             ordering: Ordering::None,
-            inherits_ordering: false,
             timeout: None,
             unresponsive_after: Duration::from_secs(2),
             backoff: (Duration::from_millis(50), Duration::from_secs(5)),
@@ -194,7 +187,7 @@ impl RouteSettings {
 
     /// Returns the end of the route's [`Lifetime`] for a message.
     pub(crate) fn timeout_at(&self, envelope: &Envelope) -> Option<Instant> {
-        let tick_period = if self.is_tick(envelope) {
+        let tick_period = if envelope.terms.is_tick {
             self.tick_period
         } else {
             None
@@ -205,7 +198,7 @@ impl RouteSettings {
             (Lifetime::Unlimited, None) => return None,
             (Lifetime::ShortUnless(exempt), None) => {
                 let mut headers = envelope.headers.iter();
-                let is_best_effort = self.guarantee(envelope) == Guarantee::BestEffort;
+                let is_best_effort = envelope.terms.guarantee == Guarantee::BestEffort;
                 if !is_best_effort || headers.any(|(name, _)| exempt.contains(&name)) {
                     return None;
                 }
@@ -347,22 +340,6 @@ pub struct RequestSettings {
     pub attempt_timeout: Option<Duration>,
     /// Whether a rejected request goes to the route's dead-letter target.
     pub keeps_rejected: bool,
-}
-
-/// The policy for a message that arrives while the route is full.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum Overflow {
-    /// The message stays queued at the source.
-    Block,
-    /// The message is rejected.
-    Reject,
-    /// The new message is dropped.
-    DropNewest,
-    /// The oldest queued message is dropped.
-    DropOldest,
-    /// The message is written to the spool, as is any message that is not delivered promptly.
-    Spill,
 }
 
 /// The settings for deduplication.

@@ -15,6 +15,7 @@ use crate::message::envelope::{Envelope, SourceMode};
 use crate::message::outcome::request_failure::RequestFailure;
 use crate::message::outcome::{DropCause, Outcome, Reason, Refusal, Reply};
 use crate::message::remedy;
+use crate::message::terms::Keeps;
 
 /// Identifies one attempt to deliver a message. Completing it a second time has no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -184,10 +185,9 @@ impl Completer {
 
     /// Returns whether a delivery may be sent again after it has found no subscriber.
     pub(crate) fn may_retry_unroutable(&self, delivery: &Delivery) -> bool {
-        let settings = &self.ends.0.settings;
-        match settings.unroutable(&delivery.envelope) {
+        match delivery.envelope.terms.on_unroutable {
             Unroutable::Retry | Unroutable::Filter => true,
-            Unroutable::DeadLetter | Unroutable::Drop => settings.pass_through,
+            Unroutable::DeadLetter | Unroutable::Drop => self.ends.0.settings.pass_through,
         }
     }
 
@@ -466,7 +466,7 @@ impl Completer {
             envelope.source_mode = SourceMode::Redelivers;
         }
         // The sink has taken over the message, so its dead letter is like any other.
-        envelope.kept_while_room = None;
+        envelope.terms.kept_as = Keeps::Acknowledged;
         let mut source = self.ends.replay_source();
         source.reject(Some(0), envelope, cause, reason);
         let mut acks = Vec::new();

@@ -16,7 +16,6 @@ use tracing::warn;
 
 use self::split::Splitter;
 use crate::engine::ack::{Ack, AckTag};
-use crate::engine::guarantee::Keeps;
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::{
@@ -67,9 +66,8 @@ struct ActiveSource {
 }
 
 impl ActiveSource {
-    /// Moves the pushed messages into the route. `settings` are those that the handle was made with.
-    fn pass_on(&mut self, shared: &mut Shared, settings: &RouteSettings, now: Instant) {
-        shared.core.protect_late(&mut self.pushed, settings);
+    /// Moves the pushed messages into the route.
+    fn pass_on(&mut self, shared: &mut Shared, now: Instant) {
         shared
             .core
             .append_to_backlog(self.id, &mut self.pushed, now);
@@ -121,8 +119,8 @@ impl SourceHandle {
     fn push_allocated(&mut self, tag: Option<AckTag>, mut envelope: Arc<Envelope>) {
         self.prepare();
         if self.splitter.is_some() {
-            // The parts get the mode of the whole, whatever tag the splitter gives them.
-            self.classify(tag, &mut envelope);
+            // The parts get the terms of the whole, whatever tag the splitter gives them.
+            self.classify(tag, Arc::make_mut(&mut envelope));
         }
         if let Some(splitter) = &mut self.splitter {
             return splitter.push(tag, Arc::unwrap_or_clone(envelope));
@@ -142,7 +140,7 @@ impl SourceHandle {
     fn pass_on_early(&mut self) {
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
         if active.pushed.len() >= EARLY_BATCH {
-            engine.update(|shared, now| active.pass_on(shared, &self.ends.0.settings, now));
+            engine.update(|shared, now| active.pass_on(shared, now));
         }
     }
 
@@ -199,7 +197,7 @@ impl SourceHandle {
             Some(collect(&mut engine.lock()))
         } else {
             engine.update(|shared, now| {
-                active.pass_on(shared, &self.ends.0.settings, now);
+                active.pass_on(shared, now);
                 collect(shared)
             })
         };
@@ -272,9 +270,7 @@ impl SourceHandle {
             return 0;
         };
         let shed = self.ends.engine().update(|shared, now| {
-            shared
-                .core
-                .append_to_backlog(active.id, &mut active.pushed, now);
+            active.pass_on(shared, now);
             let shed = shared.core.shed(active.id, keep, now);
             active.backlog = shared.core.sources.backlog_size(active.id);
             shed
@@ -517,22 +513,20 @@ impl SourceHandle {
         active.filter.1.as_deref()
     }
 
-    /// Returns whether a message is a request, and adopts it if the route's plan says so.
+    /// Gives a message its terms, and returns whether it is a request.
     #[inline]
-    fn classify(&self, tag: Option<AckTag>, envelope: &mut Arc<Envelope>) -> bool {
+    fn classify(&self, tag: Option<AckTag>, envelope: &mut Envelope) -> bool {
         let settings = self.settings();
-        if settings.requests.is_some() {
-            if !envelope.is_one_way && !self.options.replay {
-                return true;
-            }
-            // No requester waits for a replayed message.
-            Arc::make_mut(envelope).is_one_way = true;
-        }
-        let keeps = settings.adopts();
-        let may_adopt = keeps != Keeps::Acknowledged && !envelope.is_kept_by_source();
-        // A replayed message keeps its standing.
-        if (may_adopt || envelope.is_kept_while_room()) && !self.options.replay {
-            Arc::make_mut(envelope).adopt(keeps, tag.is_some());
+        let carries_requests = settings.requests.is_some();
+        if self.options.replay {
+            // No requester waits for a replayed message, and it stays in its class.
+            envelope.is_one_way |= carries_requests;
+            envelope.terms = settings.terms(envelope);
+        } else if carries_requests && !envelope.is_one_way {
+            envelope.terms = settings.request_terms(envelope);
+            return true;
+        } else {
+            settings.enter(envelope, tag.is_some());
         }
         false
     }
@@ -546,17 +540,17 @@ impl SourceHandle {
         mut envelope: Arc<Envelope>,
         applies: bool,
     ) -> PendingMessage {
-        let is_request = self.classify(tag, &mut envelope);
+        let message = Arc::make_mut(&mut envelope);
+        let is_request = self.classify(tag, message);
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
         let filtered = catch_unwind(AssertUnwindSafe(|| {
             let Some(filter) = &active.filter.1 else {
                 return (None, Ok(()));
             };
-            let envelope = Arc::make_mut(&mut envelope);
-            let span = filter.start_span(envelope);
+            let span = filter.start_span(message);
             let stored_by = self.options.replay.then(|| engine.id());
             if applies {
-                (span, filter.apply(envelope, stored_by))
+                (span, filter.apply(message, stored_by))
             } else {
                 (span, Ok(()))
             }
@@ -613,9 +607,7 @@ impl SourceHandle {
             return;
         };
         self.ends.engine().update(|shared, now| {
-            shared
-                .core
-                .append_to_backlog(active.id, &mut active.pushed, now);
+            active.pass_on(shared, now);
             shared.remove_source(active.id, now);
         });
         if let Some(splitter) = self.splitter.take() {

@@ -66,7 +66,6 @@ mod dispatch;
 mod entry;
 mod evidence;
 mod failures;
-mod first_writer;
 mod head_of_line;
 mod history;
 mod isolate;
@@ -138,7 +137,7 @@ use self::window::SendWindow;
 use super::call_limit::KeyStanding;
 use super::counters::Counters;
 use super::dedup::DedupCache;
-use super::guarantee::{Guarantee, KeepingReaders};
+use super::guarantee::KeepingReaders;
 use super::settings::{Ordering, RouteSettings, SpoolPlan, WhenSlow};
 use super::store::SpoolContents;
 use super::{ConnectionState, Span};
@@ -146,6 +145,7 @@ use crate::engine::ack::AckTag;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::route_id::RouteId;
+use crate::message::terms::{Guarantee, Terms};
 
 /// Identifies a source within a route.
 pub(crate) type SourceId = usize;
@@ -305,17 +305,30 @@ pub(crate) struct PendingMessage {
 }
 
 impl PendingMessage {
-    fn guarantee(&self, settings: &RouteSettings) -> Guarantee {
-        if self.is_request {
-            Guarantee::Request
+    /// Creates the message of a row, whose terms may be from another configuration.
+    fn from_row(mut envelope: Envelope, settings: &RouteSettings) -> Self {
+        envelope.terms = settings.terms(&envelope);
+        Self::new(None, envelope)
+    }
+
+    fn guarantee(&self) -> Guarantee {
+        self.envelope.terms.guarantee
+    }
+
+    /// Applies the current settings to a message that may have entered with others.
+    #[inline]
+    fn renew_terms(&mut self, settings: &RouteSettings) {
+        let terms = if self.is_request {
+            settings.request_terms(&self.envelope)
         } else {
-            settings.guarantee(&self.envelope)
-        }
+            settings.terms(&self.envelope)
+        };
+        set_terms(&mut self.envelope, terms);
     }
 
     /// Returns whether the route has to keep a message that its sender has not kept.
-    fn is_only_copy(&self, settings: &RouteSettings) -> bool {
-        self.is_fire_and_forget() && self.guarantee(settings).is_kept()
+    fn is_only_copy(&self) -> bool {
+        self.is_fire_and_forget() && self.guarantee().is_kept()
     }
 
     /// Returns whether the sender has neither kept the message nor waits for its outcome.
@@ -344,6 +357,14 @@ impl PendingMessage {
             span: None,
             is_request: false,
         }
+    }
+}
+
+/// Sets the terms of a message, and copies a shared one only if they change.
+#[inline]
+fn set_terms(envelope: &mut Arc<Envelope>, terms: Terms) {
+    if envelope.terms != terms {
+        Arc::make_mut(envelope).terms = terms;
     }
 }
 
@@ -425,11 +446,10 @@ impl RouteCore {
         self.planned_ordering = settings.ordering;
         // Messages from former writers of the path may still need the stricter ordering. `settle`
         // lowers it once the route is empty.
-        if settings.inherits_ordering && self.settings.inherits_ordering {
+        if !settings.own_keys.has_ordering && !self.settings.own_keys.has_ordering {
             settings.ordering = settings.ordering.max(self.settings.ordering);
         }
         let old = std::mem::replace(&mut self.settings, settings);
-        self.protect_taken(&old);
         let new = &self.settings;
         self.shares.configure(new);
         self.spool_policy.configure(new.spool, new.can_spool);
@@ -463,12 +483,10 @@ impl RouteCore {
             }
         }
         for (_, entry) in self.entries.iter_mut() {
-            // The reload itself may interrupt a delivery, which must not cost its message.
-            let is_in_flight = matches!(entry.state, State::InFlight { .. });
-            let keeps_guarantee = entry.is_request() || (is_in_flight && entry.guarantee.resends());
-            if !keeps_guarantee {
-                entry.guarantee = self.settings.guarantee(&entry.envelope);
-            }
+            entry.renew_terms(&self.settings);
+        }
+        for message in self.sources.backlogs_mut().flatten() {
+            message.renew_terms(&self.settings);
         }
         self.correct_times(|_| {});
         self.epoch = epoch;
@@ -530,7 +548,7 @@ impl RouteCore {
         let may_be_interrupted = |entry: &Entry| {
             matches!(entry.state, State::InFlight { .. })
                 && entry.row == Row::None
-                && (entry.custody.source().is_some() || !entry.guarantee.resends())
+                && (entry.custody.source().is_some() || !entry.guarantee().resends())
         };
         let entries = self
             .entries
@@ -586,8 +604,11 @@ impl RouteCore {
     }
 
     #[cfg(any(test, feature = "test-util"))]
-    pub(crate) const fn set_dead_letter(&mut self, target: super::DeadLetterTarget) {
+    pub(crate) fn set_dead_letter(&mut self, target: super::DeadLetterTarget) {
         self.settings.dead_letter = target;
+        for (_, entry) in self.entries.iter_mut() {
+            entry.renew_terms(&self.settings);
+        }
     }
 
     pub(crate) const fn epoch(&self) -> u64 {
@@ -673,7 +694,7 @@ impl RouteCore {
 
     /// Raises the route's ordering to the one that a message was stored under.
     fn adopt_ordering(&mut self, envelope: &Envelope) {
-        let ordering = self.settings.ordering_for(envelope);
+        let ordering = envelope.terms.min_ordering;
         if ordering > self.settings.ordering {
             self.settings.ordering = ordering;
             self.spool.forget_keys();
@@ -693,7 +714,6 @@ impl RouteCore {
             self.activity.record_movement(now);
         }
         self.adopt_ordering(&message.envelope);
-        let guarantee = message.guarantee(&self.settings);
         let mut custody = Custody::Route;
         if let Some((id, tag)) = source.zip(message.tag) {
             self.sources.add_entry(id);
@@ -715,7 +735,6 @@ impl RouteCore {
             key: key_of(&envelope, &self.settings),
             sender: message.sender,
             turn: 0,
-            guarantee,
             has_passed_backlog: false,
             envelope,
             seq,

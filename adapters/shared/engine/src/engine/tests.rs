@@ -55,6 +55,14 @@ fn message(topic: &str, number: u8) -> Envelope {
     envelope
 }
 
+/// Returns a message that an at-least-once route has kept.
+fn kept_message(topic: &str, number: u8) -> Envelope {
+    let mut envelope = message(topic, number);
+    envelope.terms.guarantee = crate::Guarantee::AtLeastOnce;
+    envelope.terms.dead_letter = DeadLetterTarget::Store;
+    envelope
+}
+
 fn numbers(deliveries: &[Delivery]) -> Vec<u8> {
     deliveries
         .iter()

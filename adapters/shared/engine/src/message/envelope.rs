@@ -24,13 +24,14 @@ pub use self::deletion::Deletions;
 pub use self::original::{Original, OriginalParts};
 pub use self::sample::Sample;
 pub use self::session_row::SessionRow;
-pub use self::source::{Patience, PriorGuarantee, SourceKind, SourceMode};
+pub use self::source::{SourceKind, SourceMode};
 use crate::message::headers::Headers;
 use crate::message::id::MessageId;
 use crate::message::limits;
 use crate::message::outcome::DropCause;
 use crate::message::reserved::PEER_NAME_HEADER;
 use crate::message::route_id::RouteId;
+use crate::message::terms::Terms;
 use crate::message::topic::Topic;
 
 /// A message and its metadata. Cloning does not copy the payload.
@@ -72,13 +73,10 @@ pub struct Envelope {
     pub dead_letter: Option<Box<DeadLetterInfo>>,
     /// What the source does until the route has released the message.
     pub source_mode: SourceMode,
-    /// Set if the route keeps the message only [while it has room](crate::Keeps::WhileRoom), to the
-    /// patience of its source. The engine sets this.
-    pub kept_while_room: Option<Patience>,
     /// The kind of source, where the route's plan does not know it.
     pub source_kind: SourceKind,
-    /// Set if the message came through a path, and must outlast a change of its writers.
-    pub prior_guarantee: Option<PriorGuarantee>,
+    /// What the route does for the message. The engine sets this when the message enters a route.
+    pub terms: Terms,
     /// Whether this is a request whose source forwards [`Reply::more`](crate::Reply::more).
     pub accepts_several_replies: bool,
     /// Whether the message is on a request route although its sender expects no reply. A sink sends
@@ -122,9 +120,8 @@ impl Envelope {
             via: Via::new(),
             dead_letter: None,
             source_mode: SourceMode::Waits,
-            kept_while_room: None,
             source_kind: SourceKind::AsPlanned,
-            prior_guarantee: None,
+            terms: Terms::NONE,
             accepts_several_replies: false,
             is_one_way: false,
             is_part: false,

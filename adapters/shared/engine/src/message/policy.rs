@@ -1,4 +1,4 @@
-//! The values of route keys that a stored message [keeps](crate::PriorGuarantee). Stores write the
+//! The values of the route keys that are part of a message's [terms](crate::Terms). Stores write the
 //! position of a variant, so add new ones at the end.
 
 use schemars::JsonSchema;
@@ -38,7 +38,45 @@ pub enum Unroutable {
 
 impl Unroutable {
     /// Returns whether every message stays in the route or in its dead-letter queue.
-    pub(crate) const fn keeps_message(self) -> bool {
+    #[must_use]
+    pub const fn keeps_message(self) -> bool {
         matches!(self, Self::Retry | Self::DeadLetter)
     }
+}
+
+/// The policy for a message that arrives while the route is full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum Overflow {
+    /// The message stays queued at the source.
+    Block,
+    /// The message is rejected.
+    Reject,
+    /// The new message is dropped.
+    DropNewest,
+    /// The oldest queued message is dropped.
+    DropOldest,
+    /// The message is written to the spool, as is any message that is not delivered promptly.
+    Spill,
+}
+
+impl Overflow {
+    /// Returns whether a full route drops messages.
+    #[must_use]
+    pub const fn drops(self) -> bool {
+        matches!(self, Self::DropNewest | Self::DropOldest)
+    }
+}
+
+/// The destination of rejected messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeadLetterTarget {
+    /// Write the message to [`RouteStore::dead_letter`](crate::engine::RouteStore::dead_letter).
+    Store,
+    /// Reject the message to its source. If that source is gone, the message goes to the store.
+    Source,
+    /// Stop the route until an operator resumes it.
+    Stop,
+    /// Count the message as dropped and reject it to its source.
+    Discard,
 }

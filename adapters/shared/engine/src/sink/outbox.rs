@@ -17,9 +17,9 @@ use tokio::time::Instant;
 
 use super::connection_end::ConnectionEnd;
 use super::in_flight::{InFlightShare, InFlightTable};
-use crate::engine::SendMode;
+use crate::engine::{OutcomeClass, SendMode, classify};
 use crate::metrics::Gauge;
-use crate::{Completer, Delivery, DeliveryId, DropCause, Outcome, Reason, Refusal};
+use crate::{Completer, Delivery, DeliveryId, Outcome, Reason};
 
 /// The unsent and unconfirmed messages of one sink. `T` is what the sink remembers about a message
 /// in flight.
@@ -226,21 +226,9 @@ impl<T> Outbox<T> {
 
 /// Returns whether the route may send a message again after this outcome.
 fn may_be_retried(route: &Completer, delivery: &Delivery, outcome: &Outcome) -> bool {
-    match outcome {
-        Outcome::Published { copies: 0, .. }
-        | Outcome::Dropped(DropCause::NoSubscriber | DropCause::Unroutable) => {
-            route.may_retry_unroutable(delivery)
-        }
-        Outcome::Unavailable
-        | Outcome::Indeterminate
-        | Outcome::Uncertain
-        | Outcome::Dropped(DropCause::Shutdown)
-        | Outcome::Refused(
-            Refusal::QueueFull
-            | Refusal::LimitExceeded(_)
-            | Refusal::RateLimited
-            | Refusal::UnknownEndpoint,
-        ) => true,
-        _ => false,
+    match classify(outcome) {
+        OutcomeClass::NoSubscriber => route.may_retry_unroutable(delivery),
+        OutcomeClass::Unavailable | OutcomeClass::Indeterminate | OutcomeClass::Uncertain => true,
+        OutcomeClass::Delivered | OutcomeClass::Removed | OutcomeClass::Rejected(_) => false,
     }
 }

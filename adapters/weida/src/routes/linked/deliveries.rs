@@ -160,7 +160,7 @@ impl Deliveries {
             id: delivery.id,
             deadline: delivery.deadline,
             expires_at: envelope.expires_at,
-            is_at_most_once: !self.route.settings().guarantee(envelope).resends(),
+            is_at_most_once: !envelope.terms.guarantee.resends(),
             is_request,
         };
         self.sender.push(message, Some(pending));

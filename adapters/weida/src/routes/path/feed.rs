@@ -8,8 +8,7 @@ use tokio::time::Instant;
 use weida_engine::adapter::RouteSpec;
 use weida_engine::engine::{DeadLetterTarget, Overflow, Progress, WhenSlow};
 use weida_engine::{
-    Ack, AckTag, DropCause, Envelope, Keeps, Outcome, Patience, PriorGuarantee, Resent,
-    ResyncRequests, SourceKind, SourceMode, Topic,
+    Ack, AckTag, DropCause, Envelope, Outcome, Patience, Resent, ResyncRequests, Topic,
 };
 
 use super::copy::Copier;
@@ -42,7 +41,7 @@ pub(super) struct Feed {
     /// The reader's progress at the last tick.
     pub(super) progress: Progress,
     when_slow: WhenSlow,
-    /// Set if the reader keeps, [while it has room](Keeps::WhileRoom), the messages that the writer
+    /// Set if the reader keeps, [while it has room](weida_engine::Keeps::WhileRoom), the messages that the writer
     /// does not. It is the patience of the writer's source.
     pub(super) keeps_while_room: Option<Patience>,
     /// Whether the reader's filters may match a topic of the writer.
@@ -81,12 +80,7 @@ impl Feed {
         self.target.update(Arc::clone(&reader.route));
         self.copier = Copier::new(reader.route.spec());
         self.is_removed = false;
-        let keeps = reader.route.settings().plan.keeps();
-        self.keeps_while_room = if matches!(keeps, Some(Keeps::WhileRoom(_))) {
-            writer.patience_at_readers
-        } else {
-            None
-        };
+        self.keeps_while_room = reader.route.spec().keeps_while_room(writer);
         self.set_when_slow(self.as_direct_route(writer));
     }
 
@@ -118,14 +112,7 @@ impl Feed {
 
     /// Returns whether the reader's keys say to lose messages rather than to wait.
     pub(super) fn is_lossy(&self) -> bool {
-        let spec = self.reader.route.spec();
-        let overflow = spec.settings.overflow;
-        spec.accepts_loss() || matches!(overflow, Overflow::DropNewest | Overflow::DropOldest)
-    }
-
-    /// Returns whether the reader keeps a message that its writer keeps with this guarantee.
-    pub(super) fn keeps(&self, prior: Option<PriorGuarantee>) -> bool {
-        !self.is_lossy() || self.reader.route.settings().honour(prior).is_some()
+        self.reader.route.spec().is_lossy()
     }
 
     /// Returns whether the reader keeps messages without an acknowledgement like any other.
@@ -225,23 +212,18 @@ impl Feed {
     pub(super) fn push(
         &mut self,
         tag: AckTag,
+        writer: &RouteSpec,
         message: &Envelope,
         topic: &Topic,
-        kind: SourceKind,
-        prior: Option<PriorGuarantee>,
     ) {
-        let mut copy = self.copier.copy(message, topic);
-        copy.prior_guarantee = self.reader.route.settings().honour(prior);
-        // The writer has the message, and offers it again if the reader returns it.
-        copy.source_mode = SourceMode::Redelivers;
         self.has_matched = true;
-        copy.source_kind = kind;
+        let copy = self.copy(writer, message, topic);
         self.target.next_source().push(Some(tag), copy);
     }
 
     /// Pushes a message that the writer does not keep for this reader, or counts it as dropped if
     /// there is no room.
-    pub(super) fn push_unkept(&mut self, message: &Envelope, topic: &Topic, kind: SourceKind) {
+    pub(super) fn push_unkept(&mut self, writer: &RouteSpec, message: &Envelope, topic: &Topic) {
         self.has_matched = true;
         if self.backlog != Backlog::HasRoom {
             let dropped = Outcome::Dropped(DropCause::QueueFull);
@@ -249,18 +231,15 @@ impl Feed {
             let source = &self.target.source;
             return source.discard(topic, message.payload.len(), &dropped);
         }
-        let mut copy = self.copier.copy(message, topic);
-        // Another writer may have given the reader a plan that promises more than this source does.
-        let is_weaker = !self.is_lossy() && self.reader.route.settings().plan.best().is_kept();
-        copy.source_mode = message.mode_of_unkept_copy(is_weaker);
-        copy.source_kind = kind;
-        if self.keeps_all() || self.keeps_while_room.is_some() {
-            // The reader is the first route that keeps this message.
-            let keeps = self.keeps_while_room.map_or(Keeps::All, Keeps::WhileRoom);
-            copy.adopt(keeps, false);
-            copy.prior_guarantee = self.reader.route.settings().guarantee_for_readers(&copy);
-        }
+        let copy = self.copy(writer, message, topic);
         self.target.next_source().push(None, copy);
+    }
+
+    fn copy(&mut self, writer: &RouteSpec, message: &Envelope, topic: &Topic) -> Envelope {
+        let mut copy = self.copier.copy(message, topic);
+        let reader = self.reader.route.spec();
+        reader.state_facts(writer, message, &mut copy);
+        copy
     }
 
     /// Returns whether the last push has filled the backlog. The reader may still have room for it,

@@ -19,12 +19,12 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use weida_broker::OfferError;
-use weida_engine::adapter::{Flow, RouteSpec};
+use weida_engine::adapter::RouteSpec;
 use weida_engine::engine::{KeepingReaders, Progress, Unroutable, UnroutableBasis};
 use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::{
     Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Envelope, MessageId, Outcome,
-    Patience, Reason, Resent, RouteId, SinkHandle, SourceKind, Topic, WEIDA,
+    Patience, Reason, Resent, RouteId, SinkHandle, Topic, WEIDA,
 };
 
 use super::feed::{Backlog, Feed};
@@ -365,7 +365,7 @@ impl PathSink {
             return true;
         }
         let writer = self.route.spec();
-        let is_kept = writer.route.guarantee(message).is_kept();
+        let is_kept = message.terms.guarantee.is_kept();
         self.pace(writer, has_peers)
             .must_wait(&self.feeds, is_kept, &self.matching)
     }
@@ -428,9 +428,8 @@ impl PathSink {
 
     /// Returns whether the route dead-letters a message because only routes can read the path.
     fn rejects_unread(&self, message: &Envelope) -> bool {
-        let settings = self.route.settings();
-        settings.unroutable_basis == UnroutableBasis::Readers
-            && settings.unroutable(message) == Unroutable::DeadLetter
+        self.route.settings().unroutable_basis == UnroutableBasis::Readers
+            && message.terms.on_unroutable == Unroutable::DeadLetter
     }
 
     /// Gives a message to the queue and the matching readers, and to the peers if there is an encoder
@@ -468,14 +467,6 @@ impl PathSink {
                 .publish(encoder, delivery, topic.as_str().to_owned()),
             Some(_) | None => Ok(NO_SUBSCRIBER),
         };
-        let is_kept = spec.route.guarantee(message).is_kept();
-        let prior = spec.settings.guarantee_for_readers(message);
-        let is_from_queue = spec.source.origin.flow == Flow::Queue;
-        let kind = match message.source_kind {
-            SourceKind::AsPlanned | SourceKind::Live if is_from_queue => SourceKind::Queue,
-            SourceKind::AsPlanned | SourceKind::Live => SourceKind::AsPlanned,
-            kind @ (SourceKind::Queue | SourceKind::Log) => kind,
-        };
         let tag = index as AckTag;
         let mut taken_by = earlier_offer.unwrap_or_default();
         let mut readers = ReaderKeys::new();
@@ -488,12 +479,12 @@ impl PathSink {
             if taken_by.contains(&feed.key()) {
                 continue;
             }
-            if is_kept && feed.keeps(prior) {
+            if feed.reader.route.spec().makes_writer_wait(message) {
                 readers.push(feed.key());
-                feed.push(tag, message, &topic, kind, prior);
+                feed.push(tag, spec, message, &topic);
             } else {
                 taken_by.push(feed.key());
-                feed.push_unkept(message, &topic, kind);
+                feed.push_unkept(spec, message, &topic);
             }
         }
         if readers.is_empty() && taken_by.is_empty() {
@@ -569,7 +560,7 @@ impl PathSink {
             self.route.stats().record_lost_copies(dropped);
             return published;
         }
-        let retries = self.route.settings().unroutable(&delivery.envelope) == Unroutable::Retry;
+        let retries = delivery.envelope.terms.on_unroutable == Unroutable::Retry;
         // The route would retry a copy that a slow peer has missed, which is counted already.
         if resent.is_some() || (dropped > 0 && !retries) {
             self.route.stats().record_lost_copies(dropped);

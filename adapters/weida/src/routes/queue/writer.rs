@@ -332,8 +332,7 @@ impl QueueWriter {
         self.fail(lease.queue.path(), delivery.id, error);
         // A message that was spooled waits for a subscription whatever the route says.
         lease.record_refusal(&self.route, &self.sink, delivery.key);
-        let settings = &self.route.spec().settings;
-        let retries_unroutable = settings.unroutable(&delivery.envelope) == Unroutable::Retry;
+        let retries_unroutable = delivery.envelope.terms.on_unroutable == Unroutable::Retry;
         if error != OfferError::SubscriptionGone
             && (error != OfferError::NoSubscription || retries_unroutable)
         {
@@ -378,7 +377,7 @@ impl QueueWriter {
         if envelope.headers.iter().any(|(name, _)| is_stale(name)) {
             envelope.headers.retain(|name, _| !is_stale(name));
         }
-        // The store does not keep these details of a forwarded dead letter, except as headers.
+        // Consumers get the details of a forwarded dead letter as headers.
         if let Some(info) = envelope.dead_letter.take() {
             for (name, value) in info.headers("gateway.") {
                 // At the size limit, the message's own headers take precedence.

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use serde::de::value::Error;
 use serde::de::{Error as _, Visitor};
-use weida_engine::engine::{Ordering, Unroutable};
 
+use super::super::source::KindRow;
 use super::*;
 
 /// The number of variants that each released format has of the enums in [`variant_counts`].
@@ -177,11 +177,14 @@ fn dead_letter_of_format_3_is_read_with_every_field() {
     assert!(message.headers.iter().eq([("h", "2")]));
     assert_eq!(message.via, [*b"gateway1"]);
     assert_eq!(message.peer.as_deref(), Some("peer"));
-    let prior = message.source.prior_guarantee().unwrap();
-    assert_eq!(message.source.facts().1, SourceKind::Queue);
-    assert!(prior.resends && !prior.may_be_discarded);
-    assert_eq!(prior.on_unroutable, Some(Unroutable::DeadLetter));
-    assert_eq!(prior.ordering, Ordering::Total);
+    let mut restored = Envelope::new(Topic::default(), Bytes::new(), Instant::now());
+    message.source.restore(&mut restored).unwrap();
+    assert_eq!(restored.source_kind, SourceKind::Queue);
+    assert_eq!(restored.terms.guarantee, Guarantee::AtLeastOnce);
+    assert_eq!(restored.terms.dead_letter, DeadLetterTarget::Store);
+    let keys = restored.terms.from_writer.unwrap();
+    assert_eq!(keys.on_unroutable, Some(Unroutable::DeadLetter));
+    assert_eq!(keys.ordering, Ordering::Total);
     assert_eq!(message.id, (10, 11));
     assert_eq!(message.spooled_bytes(), "p".len() + "old".len());
     assert!(message.name_values.iter().eq([("n", "3")]));

@@ -363,10 +363,9 @@ impl Splitter {
     /// Like [`SourceHandle::shed`].
     pub(super) fn shed(&mut self, keep: usize) -> usize {
         let shed_parts = if keep == 0 { self.handle.shed(0) } else { 0 };
-        let plan = self.handle.settings().plan;
         let mut seen = self.backlog() - self.waiting.len();
         let is_excess = |message: &WaitingMessage| {
-            let may_drop = !message.is_reported && plan.may_shed(&message.envelope);
+            let may_drop = !message.is_reported && message.envelope.may_be_shed();
             seen += usize::from(may_drop);
             may_drop && seen > keep
         };

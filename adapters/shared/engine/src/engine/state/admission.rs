@@ -16,10 +16,9 @@ use super::spool_policy::{
     KeyIsolation, NewMessage, SPOOL_AFTER, SpoolLevel, SpoolPolicy, SpoolReason,
 };
 use super::{ENTRY_OVERHEAD, PendingMessage, SourceOptions};
-use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::{Overflow, RouteSettings};
-use crate::message::envelope::Patience;
 use crate::message::outcome::{DropCause, Outcome, Refusal};
+use crate::message::terms::{Guarantee, Keeps, Patience};
 
 /// How long a message from a source with [brief patience](Patience::Brief) waits for the buffer. A
 /// burst to a fast destination then costs no write, and a stock Mosquitto does not overflow.
@@ -87,7 +86,7 @@ impl AdmissionCheck<'_> {
         } = *self;
         let patience = self.patience();
         let can_wait = patience == Patience::Unlimited;
-        let admission = match message.guarantee(settings) {
+        let admission = match message.guarantee() {
             Guarantee::Request => self.admit_request(),
             _ if can_wait && self.is_held_back() && !self.must_not_wait() => Admission::Wait,
             _ if message.verdict.is_some() => self.admit_decided(),
@@ -135,7 +134,7 @@ impl AdmissionCheck<'_> {
     /// Decides on a message that must outlast a crash.
     fn admit_kept(&self) -> Admission {
         // Any other policy is applied instead of waiting.
-        let would_wait = self.settings.blocks(&self.message.envelope) || self.is_held_back();
+        let would_wait = self.overflow() == Overflow::Block || self.is_held_back();
         let spools_late = self.policy.plans_to_spool(self.options.when_slow)
             || self.is_draining_source
             || (would_wait && self.must_not_wait());
@@ -150,13 +149,15 @@ impl AdmissionCheck<'_> {
     /// losing messages.
     fn patience(&self) -> Patience {
         let envelope = &self.message.envelope;
-        match envelope.kept_while_room {
-            None => Patience::Unlimited,
-            Some(_) if self.options.replay || !self.settings.can_spool => Patience::Unlimited,
-            Some(Patience::WhileMoving) if self.options.is_ending => Patience::None,
+        let Keeps::WhileRoom(patience) = envelope.terms.kept_as else {
+            return Patience::Unlimited;
+        };
+        match patience {
+            _ if self.options.replay || !self.settings.can_spool => Patience::Unlimited,
+            Patience::WhileMoving if self.options.is_ending => Patience::None,
             // The listener sees no progress until the route has taken all parts of a message.
-            Some(Patience::WhileMoving) if envelope.is_part => Patience::Brief,
-            Some(patience) => patience,
+            Patience::WhileMoving if envelope.is_part => Patience::Brief,
+            patience => patience,
         }
     }
 
@@ -173,7 +174,8 @@ impl AdmissionCheck<'_> {
         let has_room = self.adopted_rows.has_room() && !self.is_store_failing;
         if is_prompt && !self.sources.has_reliable_pending() && self.may_wait(patience, has_room) {
             // Another writer of the path may have no patience at all.
-            let others_may_go_on = self.exceeds_share || self.settings.is_reader();
+            let is_from_path = self.message.envelope.terms.from_writer.is_some();
+            let others_may_go_on = self.exceeds_share || is_from_path;
             return if others_may_go_on {
                 Admission::NextSource
             } else {
@@ -301,7 +303,7 @@ impl AdmissionCheck<'_> {
     /// Queues a message in order, or else applies the `overflow` policy if it `may_overflow`.
     fn queue_or_overflow(&self, may_overflow: bool) -> Admission {
         let is_replay = self.options.replay;
-        let overflow = self.settings.overflow;
+        let overflow = self.overflow();
         // The messages of other sources may still fit.
         if self.exceeds_share && (is_replay || overflow == Overflow::Block) {
             return Admission::NextSource;
@@ -319,9 +321,6 @@ impl AdmissionCheck<'_> {
             // An at-most-once message does not wait for the spool.
             _ if self.has_room() => Admission::Queue,
             Overflow::Reject => REFUSE,
-            // The policy may come from another writer of the path, which must not cost this
-            // message.
-            _ if self.settings.is_protected(&self.message.envelope) => Admission::Wait,
             Overflow::DropOldest => Admission::Displace(self.size()),
             Overflow::DropNewest => DROP,
         }
@@ -369,7 +368,7 @@ impl AdmissionCheck<'_> {
         // The route is about to close without admitting a message that only the gateway has.
         let would_be_lost = controls.phase == Phase::Draining
             && (controls.is_paused() || controls.halted || !self.is_connected)
-            && self.message.is_only_copy(self.settings);
+            && self.message.is_only_copy();
         let on_disk = self.backlog.messages();
         let spool = SpoolLevel {
             rows: on_disk + self.spool.arriving().0 as u64,
@@ -397,6 +396,10 @@ impl AdmissionCheck<'_> {
 
     const fn fits_in_bytes(&self) -> bool {
         self.usage.bytes + self.size() <= self.settings.buffer_bytes
+    }
+
+    fn overflow(&self) -> Overflow {
+        self.message.envelope.terms.overflow
     }
 
     const fn size(&self) -> usize {

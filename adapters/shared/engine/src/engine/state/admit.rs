@@ -15,9 +15,9 @@ use super::{
 };
 use crate::engine::ack::AckAction;
 use crate::engine::counters::MessageKind;
-use crate::engine::guarantee::Guarantee;
-use crate::message::envelope::{Envelope, Patience, SourceMode};
+use crate::message::envelope::{Envelope, SourceMode};
 use crate::message::outcome::{DropCause, Outcome};
+use crate::message::terms::{Keeps, Patience, Terms};
 use crate::metrics::RetryCause;
 
 impl RouteCore {
@@ -65,7 +65,12 @@ impl RouteCore {
         }
         self.advance_clock(now);
         self.activity.record_input(now);
-        self.mark_for_readers(batch);
+        // The first configuration renews the terms of all messages that have arrived before it.
+        if self.epoch != 0 {
+            for message in &mut *batch {
+                self.take_over(message);
+            }
+        }
         // Backpressure does not stop a QoS 0 publisher. The messages in front of its own are
         // spooled too, to keep their order.
         let must_be_kept = |message: &PendingMessage| {
@@ -80,20 +85,18 @@ impl RouteCore {
         self.admit_backlogs(now);
     }
 
-    /// Marks the messages that the route does not keep, but a reader of its path does.
-    fn mark_for_readers(&self, batch: &mut VecDeque<PendingMessage>) {
-        let Some(readers) = self.sink.keeping_readers else {
-            return;
-        };
-        for message in batch {
-            let is_passed_on = match message.guarantee(&self.settings) {
-                Guarantee::AtMostOnce | Guarantee::BestEffort => true,
-                Guarantee::AtLeastOnce | Guarantee::UntilSent | Guarantee::Request => false,
-            };
-            if is_passed_on && self.settings.can_spool {
-                Arc::make_mut(&mut message.envelope).kept_while_room = Some(readers.patience);
-                message.sender = message.sender.at_most_once();
-            }
+    /// Renews the terms of a message, whose source may have the settings from before a reload. Marks
+    /// one that the route does not keep, but a reader of its path does.
+    #[inline]
+    fn take_over(&self, message: &mut PendingMessage) {
+        message.renew_terms(&self.settings);
+        let is_passed_on = !message.is_request && !message.guarantee().is_kept();
+        if let Some(readers) = self.sink.keeping_readers
+            && is_passed_on
+            && self.settings.can_spool
+        {
+            Arc::make_mut(&mut message.envelope).terms.kept_as = Keeps::WhileRoom(readers.patience);
+            message.sender = message.sender.at_most_once();
         }
     }
 
@@ -134,13 +137,12 @@ impl RouteCore {
         } else {
             Outcome::Dropped(DropCause::QueueFull)
         };
-        let plan = self.settings.plan;
         let mut seen = 0;
         let shed = self.sources.remove_from_backlog(id, |message| {
             let may_drop = match message.tag {
                 // A request has a tag for its reply, even if it is not acknowledged.
                 Some(_) => message.is_request && message.envelope.is_best_effort(),
-                None => plan.may_shed(&message.envelope),
+                None => message.envelope.may_be_shed(),
             };
             if !may_drop {
                 return false;
@@ -188,7 +190,7 @@ impl RouteCore {
                     self.finish(index, Outcome::Unavailable, now);
                 }
                 State::InFlight { .. } => {
-                    if self.settings.is_tick(&entry.envelope) {
+                    if entry.envelope.terms.is_tick {
                         self.overdue_ticks.insert(&entry.envelope);
                     }
                     // The sink still has the message, so it returns only if this attempt fails. One
@@ -262,7 +264,7 @@ impl RouteCore {
             key: self.key_isolation(message),
             exceeds_share: self.shares.exceeds_share(message.sender, usage),
             follows_open_tick: self.overdue_ticks.has_predecessor_of(&message.envelope)
-                && settings.is_tick(&message.envelope),
+                && message.envelope.terms.is_tick,
             settings,
             controls: &self.controls,
             shares: &self.shares,
@@ -339,15 +341,15 @@ impl RouteCore {
         if passes && message.envelope.is_kept_while_room() {
             let envelope = Arc::make_mut(&mut message.envelope);
             envelope.source_mode = SourceMode::Unacknowledged;
-            envelope.kept_while_room = None;
-            envelope.prior_guarantee = None;
+            envelope.terms = Terms {
+                from_writer: envelope.terms.from_writer,
+                ..Terms::NONE
+            };
+            message.renew_terms(&self.settings);
         }
         // Such a message does not wait for the reliable ones of its sender that are in memory
         // either.
-        let may_pass = self
-            .settings
-            .spool
-            .lets_pass(message.guarantee(&self.settings));
+        let may_pass = self.settings.spool.lets_pass(message.guarantee());
         if may_pass && (passes || self.spool_policy.is_behind(now)) {
             message.sender = message.sender.at_most_once();
         }
@@ -374,7 +376,8 @@ impl RouteCore {
                 if !self.sources.options(id).when_slow.follows_plan() {
                     self.backlog.use_shared_row();
                 }
-                if self.entries[index].envelope.kept_while_room == Some(Patience::WhileMoving) {
+                let kept_as = self.entries[index].envelope.terms.kept_as;
+                if kept_as == Keeps::WhileRoom(Patience::WhileMoving) {
                     self.adopted_rows.add_lead(self.settings.buffer_messages);
                 }
                 if reason == SpoolReason::Shutdown {
@@ -422,7 +425,7 @@ impl RouteCore {
             let Some((_, index)) = waiting.chain(self.ready.oldest()).min() else {
                 break;
             };
-            if self.settings.is_protected(&self.entries[index].envelope) {
+            if !self.entries[index].envelope.terms.overflow.drops() {
                 break;
             }
             self.dequeue(index, now);
@@ -442,6 +445,7 @@ impl RouteCore {
         if self.spool_policy.is_behind(now) || !self.spool.is_drained() {
             message.sender = message.sender.at_most_once();
         }
+        message.renew_terms(&self.settings);
         let id = self.sources.add(SourceOptions::default());
         let index = self.insert(message, Some(id), self.spool.next_seq(), now);
         self.spool.use_number_without_row();

@@ -185,7 +185,7 @@ impl RouteCore {
             self.record_timeout(id);
             let outcome = match cause {
                 // The call may have run, which ends a message that must not be sent twice.
-                _ if !self.entries[id.index].guarantee.resends() => Outcome::Indeterminate,
+                _ if !self.entries[id.index].guarantee().resends() => Outcome::Indeterminate,
                 // The cause may be the message, its key or the destination, so the evidence
                 // decides.
                 TimeoutCause::SlowCall => Outcome::Uncertain,
@@ -473,7 +473,7 @@ impl RouteCore {
         if self.settings.report.is_some() && classify(&outcome) != OutcomeClass::Delivered {
             self.reports.forget_value(entry);
         }
-        let action = action(&outcome, !entry.guarantee.resends());
+        let action = action(&outcome, !entry.guarantee().resends());
         if entry.sent_at.is_some() && action != AckAction::Requeue {
             self.activity.record_movement(now);
         }
@@ -487,7 +487,7 @@ impl RouteCore {
             }
             // A timer does not repeat a tick. The next one replaces it.
             let has_failed = is_returned || matches!(outcome, Outcome::Indeterminate);
-            let counted = if has_failed && self.settings.is_tick(&entry.envelope) {
+            let counted = if has_failed && entry.envelope.terms.is_tick {
                 &Outcome::Expired
             } else if is_returned {
                 &Outcome::Unavailable
@@ -495,7 +495,7 @@ impl RouteCore {
                 &outcome
             };
             let expires_at = entry.envelope.expires_at;
-            let kind = if self.settings.is_tick(&entry.envelope) {
+            let kind = if entry.envelope.terms.is_tick {
                 MessageKind::Tick
             } else if expires_at.is_some() && entry.deadline() == expires_at {
                 MessageKind::WithSenderExpiry

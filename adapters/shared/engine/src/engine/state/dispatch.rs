@@ -297,13 +297,8 @@ impl RouteCore {
             let deliver_by = earliest(envelope.deliver_by, entry.timeout.end());
             Arc::make_mut(&mut envelope).deliver_by = deliver_by;
         }
-        // The sink does not know the route's own keys.
-        let prior = self.settings.honour(envelope.prior_guarantee);
-        if prior != envelope.prior_guarantee {
-            Arc::make_mut(&mut envelope).prior_guarantee = prior;
-        }
         // A tick expires only while it waits. Its call may take longer than the period.
-        let mut deadline = if self.settings.is_tick(&envelope) {
+        let mut deadline = if envelope.terms.is_tick {
             entry.envelope.deadline()
         } else {
             entry.deadline()

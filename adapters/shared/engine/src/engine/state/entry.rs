@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::SourceId;
 use super::history::{Confirmation, Doubt, Failures, Reordering};
 use super::sender::Sender;
+use super::{SourceId, set_terms};
 use crate::engine::ack::AckTag;
 use crate::engine::dedup::DedupId;
-use crate::engine::guarantee::Guarantee;
+use crate::engine::settings::RouteSettings;
 use crate::engine::{Span, SpanEvent};
 use crate::message::envelope::{Envelope, earliest};
+use crate::message::terms::Guarantee;
 
 /// The turn and the sequence number of a message. The lowest is sent first.
 pub(super) type Rank = (u64, u64);
@@ -29,7 +30,6 @@ pub(super) struct Entry {
     pub(super) sender: Sender,
     /// See [`turns`](super::turns). 0 until the entry is queued.
     pub(super) turn: u64,
-    pub(super) guarantee: Guarantee,
     pub(super) has_passed_backlog: bool,
     pub(super) size: usize,
 
@@ -57,9 +57,27 @@ pub(super) struct Entry {
 }
 
 impl Entry {
+    pub(super) fn guarantee(&self) -> Guarantee {
+        self.envelope.terms.guarantee
+    }
+
+    /// Applies the settings of a reload.
+    pub(super) fn renew_terms(&mut self, settings: &RouteSettings) {
+        let mut terms = if self.is_request() {
+            settings.request_terms(&self.envelope)
+        } else {
+            settings.terms(&self.envelope)
+        };
+        // The reload itself may interrupt a delivery, which must not cost its message.
+        if matches!(self.state, State::InFlight { .. }) && self.guarantee().resends() {
+            terms.guarantee = Guarantee::AtLeastOnce;
+        }
+        set_terms(&mut self.envelope, terms);
+    }
+
     /// Returns whether this is one attempt of a request, which is neither retried nor spooled.
-    pub(super) const fn is_request(&self) -> bool {
-        matches!(self.guarantee, Guarantee::Request)
+    pub(super) fn is_request(&self) -> bool {
+        self.guarantee() == Guarantee::Request
     }
 
     pub(super) fn redelivers(&self) -> bool {

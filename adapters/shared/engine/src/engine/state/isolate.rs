@@ -13,9 +13,9 @@ use super::saturation::MIN_WINDOW;
 use super::spool::READ_ROWS;
 use super::spool_policy::SPOOL_AFTER;
 use super::{ENTRY_OVERHEAD, RouteCore, Row};
-use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::DeadLetterTarget;
 use crate::message::outcome::{DropCause, Outcome};
+use crate::message::terms::Guarantee;
 
 impl RouteCore {
     pub(super) fn head_of_line(&self) -> HeadOfLine {
@@ -152,7 +152,7 @@ impl RouteCore {
             // In an outage, no other key would gain from the room.
             if is_failing && head_of_line.is_singled_out(wait) {
                 let may_drop =
-                    |index: &usize| self.entries[*index].guarantee == Guarantee::BestEffort;
+                    |index: &usize| self.entries[*index].guarantee() == Guarantee::BestEffort;
                 let older = key.queue.indices().skip(1).take(key.queue.len() / 2);
                 shed.extend(older.filter(may_drop));
             }

@@ -100,15 +100,15 @@ pub(super) struct Overtaking {
 impl Entry {
     /// Returns whether the message joins the list of its key when it is sent.
     pub(super) fn needs_link(&self, sink: &SinkState, settings: &RouteSettings) -> bool {
-        (settings.plan.best().resends() || self.guarantee.resends())
+        (settings.plan.best().resends() || self.guarantee().resends())
             && !self.is_request()
             && sink.has_ordered_destination(settings)
             && !sink.allows_one_per_key(settings)
     }
 
     /// Returns whether the route may send the message again to restore the order.
-    const fn may_be_resent(&self) -> bool {
-        self.guarantee.resends() && !self.custody.is_recalled()
+    fn may_be_resent(&self) -> bool {
+        self.guarantee().resends() && !self.custody.is_recalled()
     }
 
     /// Returns whether the route may give up this queued message, to make room or after its

@@ -119,7 +119,7 @@ impl Page {
             let is_read_later = is_unread
                 && settings.spool.takes_late()
                 && keys.is_skipped(key_of(envelope, settings));
-            !is_read_later && !settings.guarantee(envelope).is_kept()
+            !is_read_later && !settings.terms(envelope).guarantee.is_kept()
         };
         let removed = rows
             .iter()
@@ -183,12 +183,12 @@ impl RouteCore {
                         lost += 1;
                         continue;
                     };
-                    self.adopt_ordering(&envelope);
-                    let key = key_of(&envelope, &self.settings);
+                    let message = PendingMessage::from_row(envelope, &self.settings);
+                    self.adopt_ordering(&message.envelope);
+                    let key = key_of(&message.envelope, &self.settings);
                     let is_removed = page.to_remove.binary_search(&seq).is_ok();
-                    let is_kept = self.settings.guarantee(&envelope).is_kept();
+                    let is_kept = message.guarantee().is_kept();
                     let stays_on_disk = !is_removed && (!is_kept || self.keys.is_skipped(key));
-                    let message = PendingMessage::new(None, envelope);
                     if stays_on_disk {
                         self.skip(key, message.sender, seq, now);
                     } else {
@@ -205,7 +205,7 @@ impl RouteCore {
                         .and_then(|row| row.envelope)
                     {
                         Some(envelope) => {
-                            let message = PendingMessage::new(None, envelope);
+                            let message = PendingMessage::from_row(envelope, &self.settings);
                             let is_removed = page.to_remove.binary_search(&seq).is_ok();
                             self.load_row(message, seq, key, is_removed, now);
                         }

@@ -11,7 +11,6 @@ use super::failures::Step;
 use super::{RouteCore, Row, SourceId};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
-use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::DeadLetterTarget;
 use crate::engine::store::StoreUnavailable;
 use crate::message::outcome::{DropCause, Outcome, Reason};
@@ -40,37 +39,20 @@ impl RouteCore {
         }
         self.activity.record_failure(&reason, now);
         let entry = &mut self.entries[index];
-        let is_passed_on = entry.envelope.is_kept_while_room() && !entry.guarantee.is_kept();
+        let is_passed_on = entry.envelope.is_kept_while_room() && !entry.guarantee().is_kept();
         let readers = self.sink.keeping_readers;
         if is_passed_on && readers.is_some_and(|readers| readers.keep_dead_letters) {
             return self.dead_letters.insert(index, entry, cause, reason, false);
         }
         let entry = &self.entries[index];
-        let gets_dead_letter = match entry.guarantee {
-            Guarantee::AtLeastOnce | Guarantee::UntilSent | Guarantee::AtMostOnce => true,
-            // Its sender accepts a loss, so the rejection is only counted.
-            Guarantee::BestEffort => false,
-            Guarantee::Request => {
-                let requests = self.settings.requests;
-                requests.is_some_and(|requests| requests.keeps_rejected)
-                    && cause != DropCause::Expired
-                    && !entry.envelope.is_best_effort()
-            }
-        };
-        if !gets_dead_letter {
+        // The requester has been told of the timeout.
+        if entry.is_request() && cause == DropCause::Expired {
             return self.finish_with_reason(index, outcome, Some(&reason), now);
         }
         // A replayed message has no broker that could keep it.
         let is_at_broker = |id: SourceId| !self.sources[id].options.replay;
         let can_return = entry.row == Row::None && entry.custody.source().is_some_and(is_at_broker);
-        let target = match self.settings.policy_for(&entry.envelope).dead_letter {
-            // The messages that senders rely on must not stop at one that has no acknowledgement.
-            DeadLetterTarget::Stop if entry.envelope.is_kept_while_room() => {
-                DeadLetterTarget::Store
-            }
-            target => target,
-        };
-        match target {
+        match entry.envelope.terms.dead_letter {
             DeadLetterTarget::Source if can_return => {
                 let outcome = Outcome::DeadLettered(cause);
                 self.acknowledge(index, AckAction::Reject, outcome.clone(), now);
@@ -132,7 +114,7 @@ impl RouteCore {
         let entry = &self.entries[index];
         // A sender that gets no acknowledgements cannot be notified, but must not stop the route
         // either.
-        let may_shed = self.settings.plan.may_shed(&entry.envelope);
+        let may_shed = entry.envelope.may_be_shed();
         let can_refuse = entry.row == Row::None && (entry.custody.source().is_some() || may_shed);
         let outcome = match result {
             Ok(()) => Outcome::DeadLettered(cause),

@@ -87,7 +87,7 @@ impl Reports {
 
 impl Entry {
     fn is_written_when_held(&self) -> bool {
-        self.guarantee.is_kept() && !self.envelope.is_kept_while_room()
+        self.guarantee().is_kept() && !self.envelope.is_kept_while_room()
     }
 }
 

@@ -35,7 +35,7 @@ impl Entry {
         settings: &RouteSettings,
     ) -> bool {
         // A shutdown prefers a duplicate to a loss.
-        let is_resent = self.guarantee.resends() || shutdown.stores(self.guarantee, settings);
+        let is_resent = self.guarantee().resends() || shutdown.stores(self.guarantee(), settings);
         settings.pass_through
             || self.is_request()
             || (class == OutcomeClass::Indeterminate && !is_resent)
@@ -56,7 +56,7 @@ impl RouteCore {
         let entry = &self.entries[index];
         // A fan-out never waits for one slow subscriber if the message may be lost.
         let is_lost = matches!(outcome, Outcome::Published { dropped: 1.., .. })
-            && !entry.guarantee.resends();
+            && !entry.guarantee().resends();
         if is_lost || entry.is_ended_by(class, self.controls.shutdown, &self.settings) {
             let is_request = entry.is_request();
             // A request does not wait, so its missing responder would not show in the status.
@@ -76,7 +76,7 @@ impl RouteCore {
         match class {
             OutcomeClass::NoSubscriber => self.handle_no_subscriber(index, outcome, reason, now),
             // Only a shutdown keeps such a message. It is not sent again until the next start.
-            OutcomeClass::Indeterminate if !entry.guarantee.resends() => {
+            OutcomeClass::Indeterminate if !entry.guarantee().resends() => {
                 self.retry(index, None, now);
                 self.set_hold(Some(SHUTTING_DOWN), now);
             }
@@ -112,9 +112,9 @@ impl RouteCore {
         let is_spooled =
             entry.row.purpose() == Some(RowPurpose::Delivery) && kind != SourceKind::Live;
         let must_deliver = (is_spooled || entry.failures != Failures::None)
-            && entry.guarantee.resends()
+            && entry.guarantee().resends()
             && !entry.envelope.is_kept_while_room();
-        match self.settings.unroutable(&entry.envelope) {
+        match entry.envelope.terms.on_unroutable {
             Unroutable::Retry => self.retry(index, Some((WaitCause::NoSubscriber, reason)), now),
             Unroutable::Filter if must_deliver => {
                 self.retry(index, Some((WaitCause::NoSubscriber, reason)), now);
@@ -271,7 +271,7 @@ impl RouteCore {
         let key_id = entry.key;
         // A route that carries only ticks writes no rows, so a row is from an earlier
         // configuration.
-        let is_tick = self.settings.is_tick(&entry.envelope) && entry.row == Row::None;
+        let is_tick = entry.envelope.terms.is_tick && entry.row == Row::None;
         // A full destination may refuse one message and accept the next, which would reorder them.
         let may_be_full = matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull)
             && self.is_connected()

@@ -314,7 +314,7 @@ impl RouteCore {
         };
         let is_skipped = self.keys.is_skipped(entry.key);
         // The reader removes the row of an at-most-once message before that is sent.
-        let is_kept = entry.guarantee.is_kept();
+        let is_kept = entry.guarantee().is_kept();
         let may_skip = is_kept || self.settings.spool.takes_late();
         if !is_behind_rows && is_skipped && may_skip && self.spool.can_skip(entry.key) {
             self.spool.take_arrival();
@@ -354,7 +354,7 @@ impl RouteCore {
         {
             self.spool.take_arrival();
             // A row that is written later could send an at-most-once message a second time.
-            if !self.entries[arrival.index].guarantee.is_kept() {
+            if !self.entries[arrival.index].guarantee().is_kept() {
                 self.calls.unwritten.remove(&(arrival.seq, arrival.index));
             }
             self.enqueue_new(arrival.index, now);

@@ -151,7 +151,7 @@ pub(super) fn key_of(envelope: &Envelope, settings: &RouteSettings) -> u64 {
     let own_key = envelope.ordering_key.as_deref();
     let key = own_key.unwrap_or(envelope.topic.as_str().as_bytes());
     // The parts of a tick all have its topic, but one that fails must not hold up the others.
-    if own_key.is_none() && envelope.part_position != 0 && settings.is_tick(envelope) {
+    if own_key.is_none() && envelope.part_position != 0 && envelope.terms.is_tick {
         return FxBuildHasher.hash_one((key, envelope.part_position));
     }
     match envelope.peer_name() {

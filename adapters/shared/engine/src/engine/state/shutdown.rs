@@ -10,8 +10,8 @@ use super::admission::Admission;
 use super::controls::Shutdown;
 use super::spool_policy::SpoolReason;
 use super::{Entry, Pause, PendingMessage, Phase, RouteCore, Row, SourceId, State};
-use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::RouteSettings;
+use crate::message::terms::Guarantee;
 
 /// How long an at-most-once message without a deadline lasts if only a shutdown has stored it. That
 /// covers a restart, but an old command does not arrive days later.
@@ -35,7 +35,7 @@ impl Shutdown {
     pub(super) fn stores_pending(self, message: &PendingMessage, settings: &RouteSettings) -> bool {
         self != Self::No
             && message.is_fire_and_forget()
-            && self.stores(message.guarantee(settings), settings)
+            && self.stores(message.guarantee(), settings)
     }
 
     /// Returns whether a message in a source's backlog returns to that source at once.
@@ -45,14 +45,14 @@ impl Shutdown {
 
     /// Returns whether a message in memory is stored, unless it is delivered in time.
     pub(super) fn stores_entry(self, entry: &Entry, settings: &RouteSettings) -> bool {
-        !entry.redelivers() && self.stores(entry.guarantee, settings)
+        !entry.redelivers() && self.stores(entry.guarantee(), settings)
     }
 }
 
 impl Entry {
     /// Sets the deadline of a message that is stored only because of the shutdown.
     pub(super) fn limit_stored_lifetime(&mut self, now: Instant) {
-        let is_kept = self.guarantee.is_kept() || self.envelope.is_kept_while_room();
+        let is_kept = self.guarantee().is_kept() || self.envelope.is_kept_while_room();
         if !is_kept && self.deadline().is_none() {
             Arc::make_mut(&mut self.envelope).deliver_by = Some(now + STORED_LIFETIME);
         }

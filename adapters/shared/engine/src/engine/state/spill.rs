@@ -14,7 +14,7 @@ use super::sources::Sources;
 use super::spool::Arrival;
 use super::spool_policy::{Delay, SpoolReason, UnspooledMessage};
 use super::{Entry, Phase, RouteCore, Row, State};
-use crate::engine::settings::WhenSlow;
+use crate::engine::settings::{Overflow, WhenSlow};
 
 /// A summary of the entries without a row, which saves a scan for each late message.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ impl Entry {
         self.row == Row::None
             && self.state != State::DeadLettering
             && !self.custody.is_recalled()
-            && self.guarantee.is_kept()
+            && self.guarantee().is_kept()
     }
 }
 
@@ -81,7 +81,7 @@ impl RouteCore {
             when_slow: self.sources.when_slow(entry),
             age: now - entry.admitted_at,
             is_connected: self.is_connected(),
-            blocks_source: self.settings.blocks(&entry.envelope),
+            blocks_source: entry.envelope.terms.overflow == Overflow::Block,
             is_lost_at_exit: is_draining && !entry.redelivers(),
             is_only_copy: self.settings.spools_only_copies
                 && entry
@@ -118,8 +118,8 @@ impl RouteCore {
             SpoolReason::Shutdown => {}
         }
         let entry = &self.entries[index];
-        let has_sender =
-            !self.settings.spool.lets_pass(entry.guarantee) || entry.envelope.is_kept_while_room();
+        let has_sender = !self.settings.spool.lets_pass(entry.guarantee())
+            || entry.envelope.is_kept_while_room();
         self.spool.arrive(Arrival {
             seq: entry.seq,
             index,

@@ -16,7 +16,9 @@ impl RouteCore {
         let needs_row = |entry: &Entry| {
             let may_be_sent_again = match entry.state {
                 State::Queued | State::Spilling | State::Held => true,
-                State::InFlight { .. } => entry.guarantee.resends() && !entry.custody.is_recalled(),
+                State::InFlight { .. } => {
+                    entry.guarantee().resends() && !entry.custody.is_recalled()
+                }
                 State::DeadLettering => false,
             };
             may_spool && may_be_sent_again && !entry.is_request() && entry.row == Row::None

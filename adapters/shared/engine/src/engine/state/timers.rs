@@ -6,11 +6,11 @@ use tokio::time::Instant;
 
 use super::history::Doubt;
 use super::{Entry, RouteCore, State};
-use crate::engine::guarantee::Guarantee;
 use crate::engine::settings::{Lifetime, RouteSettings};
 use crate::message::envelope::earliest;
 use crate::message::outcome::{DropCause, Outcome, Reason};
 use crate::message::remedy::RAISE_TIMEOUT;
+use crate::message::terms::Guarantee;
 
 /// The interval of the periodic checks. They run only while the route holds messages.
 pub(super) const TICK: Duration = Duration::from_millis(100);
@@ -53,10 +53,9 @@ impl Entry {
         if !settings.timeout.is_some_and(is_timed_out) {
             return false;
         }
-        // Without the key, the timeout comes from writers that accept losses.
-        let has_timeout = matches!(settings.lifetime, Lifetime::Timeout(_))
-            || !settings.is_protected(&self.envelope);
-        has_timeout && self.may_be_removed()
+        // The default timeout of an at-most-once plan must not cost the messages of former sources.
+        let is_exempt = self.guarantee().is_kept() && !settings.plan.best().is_kept();
+        !is_exempt && self.may_be_removed()
     }
 }
 
@@ -142,16 +141,16 @@ impl RouteCore {
         }
         // At the reader of a path, the next tick may already wait behind this one. It must not
         // inherit a backoff that has no upper limit.
-        if self.settings.is_tick(&self.entries[index].envelope) {
+        if self.entries[index].envelope.terms.is_tick {
             self.keys.end_backoff(self.entries[index].key);
         }
         self.dequeue(index, now);
         let envelope = &self.entries[index].envelope;
         // The gateway has chosen this deadline, because the sender accepts a loss.
         let is_default_expiry = !matches!(self.settings.lifetime, Lifetime::Timeout(_))
-            && self.entries[index].guarantee == Guarantee::BestEffort
+            && self.entries[index].guarantee() == Guarantee::BestEffort
             && self.entries[index].deadline().is_some_and(|at| at <= now);
-        if envelope.is_expired(now) || is_default_expiry || self.settings.is_tick(envelope) {
+        if envelope.is_expired(now) || is_default_expiry || envelope.terms.is_tick {
             self.finish(index, Outcome::Expired, now);
         } else {
             let reason = if self.entries[index].doubt != Doubt::None {

@@ -16,7 +16,7 @@ use rustc_hash::FxHashMap;
 use super::entry::{Entry, Rank};
 use super::memory::Entries;
 use super::sender::Sender;
-use crate::engine::guarantee::Guarantee;
+use crate::message::terms::Guarantee;
 
 /// The number of marks that are kept besides those that the entries can need.
 const SPARE_MARKS: usize = 1024;
@@ -134,7 +134,7 @@ impl Turns {
 /// that such messages keep their order when a backlog begins or ends.
 fn second_sender(entry: &Entry) -> Option<u64> {
     let second = entry.sender.at_most_once();
-    (entry.guarantee == Guarantee::BestEffort && second != entry.sender).then_some(second.id())
+    (entry.guarantee() == Guarantee::BestEffort && second != entry.sender).then_some(second.id())
 }
 
 /// Returns the last turn of the keys and senders that have messages in memory.

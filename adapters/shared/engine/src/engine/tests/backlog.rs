@@ -248,17 +248,13 @@ async fn delivery_that_a_sink_holds_beyond_the_timeout_is_dead_lettered() {
 
 #[tokio::test(start_paused = true)]
 async fn reader_keeps_the_ordering_of_former_writers_until_it_has_caught_up() {
-    let reader = |settings: &mut RouteSettings| {
-        settings.own_policy = Some(settings.policy());
-        settings.inherits_ordering = true;
-    };
+    let reader = |settings: &mut RouteSettings| settings.own_keys = OwnKeys::NONE;
     let store = Arc::<MemoryRouteStore>::default();
     for (seq, topic) in [(0, "a"), (1, "b")] {
-        let mut stored = message(topic, seq);
-        stored.prior_guarantee = Some(crate::PriorGuarantee {
-            resends: true,
+        let mut stored = kept_message(topic, seq);
+        stored.terms.from_writer = Some(crate::WriterKeys {
+            on_unroutable: None,
             ordering: Ordering::Total,
-            ..Default::default()
         });
         let rows = vec![(seq.into(), Arc::new(stored))];
         store.append(rows).await.unwrap();
@@ -286,4 +282,32 @@ async fn reload_to_at_most_once_resends_the_delivery_that_it_interrupts() {
     ends.activate();
     route.sink = ends.sink().unwrap();
     assert_eq!(route.accept_all().await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_keeps_its_guarantee_when_the_source_changes_but_not_against_a_key() {
+    for (own_keys, resent) in [(OwnKeys::NONE, vec![1]), (OwnKeys::ALL, vec![])] {
+        for restarts in [false, true] {
+            let mut route = Route::new(|settings| settings.spool = SpoolPlan::DEFAULT);
+            route.sink.set_state(disconnected());
+            route.send("a", [1]);
+            route.acks().await;
+            let lossy = |settings: &mut RouteSettings| {
+                settings.plan = DeliveryPlan::AtMostOnce;
+                settings.overflow = Overflow::DropNewest;
+                settings.own_keys = own_keys;
+            };
+            if restarts {
+                route = Route::with_store(Arc::clone(&route.store), lossy);
+            } else {
+                let mut settings = route.source.settings().clone();
+                lossy(&mut settings);
+                let ends = route.engine.prepare(settings);
+                ends.activate();
+                route.sink = ends.sink().unwrap();
+            }
+            assert_eq!(route.complete_next(Outcome::Indeterminate).await, [1]);
+            assert_eq!(route.accept_all().await, resent, "{restarts}");
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! Tests of routes that carry the ticks of a timer.
 
 use super::*;
+use crate::SourceKind;
 
 /// Splits each message into the parts 1, 2 and 3.
 #[derive(Debug)]
@@ -40,7 +41,14 @@ impl Route {
     fn tick(&mut self) {
         self.source.recall();
         self.source = self.ends.source();
-        self.send("poll", [0]);
+        self.send_tick(0);
+    }
+
+    fn send_tick(&mut self, number: u8) {
+        self.push(Envelope {
+            source_kind: SourceKind::Timer,
+            ..message("poll", number)
+        });
     }
 }
 
@@ -64,11 +72,11 @@ async fn retries_of_a_failed_tick_thin_out() {
 async fn tick_that_arrives_before_the_last_has_expired_starts_without_its_backoff() {
     let mut route = hourly_poll();
     let start = Instant::now();
-    route.send("poll", [1]);
+    route.send_tick(1);
     while let [call] = &*route.take_within(1100 * SECOND).await {
         route.sink.complete([(call.id, Outcome::Uncertain)]);
     }
-    route.send("poll", [2]);
+    route.send_tick(2);
     assert_eq!(numbers(&route.take_within(3600 * SECOND).await), [2]);
     assert_eq!(start.elapsed().as_secs(), 3600);
 }
@@ -94,14 +102,10 @@ async fn failed_or_open_part_of_a_tick_holds_up_only_its_own_successor() {
 #[tokio::test(start_paused = true)]
 async fn backlog_of_former_writers_is_not_treated_as_ticks() {
     let store = Arc::<MemoryRouteStore>::default();
-    let mut stored = message("a", 1);
-    stored.prior_guarantee = Some(crate::PriorGuarantee {
-        resends: true,
-        ..Default::default()
-    });
+    let stored = kept_message("a", 1);
     store.append(vec![(0, Arc::new(stored))]).await.unwrap();
     let mut route = Route::with_store(store, |settings| {
-        settings.own_policy = Some(settings.policy());
+        settings.own_keys = OwnKeys::NONE;
         settings.plan = DeliveryPlan::AtMostOnce;
         settings.dead_letter = DeadLetterTarget::Discard;
         settings.tick_period = Some(60 * SECOND);

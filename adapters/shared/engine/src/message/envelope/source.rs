@@ -1,8 +1,7 @@
-//! What a source states about a message. [`guarantee`](crate::engine::guarantee) derives the rest.
+//! What a source states about a message. [`engine::terms`](crate::engine::terms) derives the rest.
 
-use serde::{Deserialize, Serialize};
-
-use crate::message::policy::{Ordering, Unroutable};
+use super::Envelope;
+use crate::message::terms::{Guarantee, Keeps};
 
 /// What the source of a message does until the route has released it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -14,9 +13,6 @@ pub enum SourceMode {
     Waits,
     /// The sender expects no acknowledgement and accepts a loss, as at MQTT QoS 0.
     Unacknowledged,
-    /// The message arrived without an acknowledgement, and a route keeps it nevertheless. The engine
-    /// sets this.
-    Adopted,
 }
 
 impl SourceMode {
@@ -31,20 +27,7 @@ impl SourceMode {
     }
 }
 
-/// How long a source without acknowledgements can wait for a full route before it loses messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
-    /// It cannot wait, like a NATS subscription.
-    None,
-    /// It can pause for a burst, like the connection to an MQTT broker.
-    Brief,
-    /// Its senders slow down while the route takes some of their messages, like MQTT clients.
-    WhileMoving,
-    /// Its senders wait for as long as it takes, like those of a ZeroMQ PULL socket.
-    Unlimited,
-}
-
-/// The kind of source that a message came from. It matters if nothing reads the message.
+/// The kind of source that a message came from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SourceKind {
     /// The route's plan describes the source.
@@ -57,21 +40,54 @@ pub enum SourceKind {
     Queue,
     /// A stream or a Kafka topic, which keeps a message that is acknowledged.
     Log,
+    /// A timer, whose next tick replaces this one.
+    Timer,
 }
 
-/// The guarantee under which a message entered a route that reads a path.
-///
-/// The plan of that route follows the path's writers, which may change while the message is stored.
-/// Only the route's [own keys](crate::engine::RouteSettings::own_policy) lower this guarantee.
-/// Stores write the fields in this order.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PriorGuarantee {
-    /// Whether the message is sent again if in doubt. Otherwise it is kept until it is sent.
-    pub resends: bool,
-    /// Whether a key of its writer says to discard it if it has no subscriber, or is rejected.
-    pub may_be_discarded: bool,
-    /// The `on_unroutable` of its writer, if that keeps a message without a subscriber.
-    pub on_unroutable: Option<Unroutable>,
-    /// The `ordering` that the route had from its writers.
-    pub ordering: Ordering,
+impl Envelope {
+    /// Returns whether the sender accepts a loss, and no route has adopted the message.
+    #[must_use]
+    pub fn is_best_effort(&self) -> bool {
+        self.source_mode == SourceMode::Unacknowledged
+            && self.terms.guarantee <= Guarantee::BestEffort
+    }
+
+    /// Returns whether the route keeps the message although no sender waits for that.
+    #[must_use]
+    pub fn is_adopted(&self) -> bool {
+        self.terms.kept_as != Keeps::Acknowledged
+            && self.terms.guarantee.is_kept()
+            && !self.is_kept_by_source()
+    }
+
+    /// Returns whether the route keeps the message only [while it has room](Keeps::WhileRoom).
+    #[must_use]
+    pub const fn is_kept_while_room(&self) -> bool {
+        matches!(self.terms.kept_as, Keeps::WhileRoom(_))
+    }
+
+    /// Returns whether the message comes again if the route does not acknowledge it.
+    #[must_use]
+    pub const fn is_kept_by_source(&self) -> bool {
+        matches!(self.source_mode, SourceMode::Redelivers)
+    }
+
+    /// Returns whether the sender has neither kept the message nor waits for its outcome. `has_tag`
+    /// is whether the source has asked for that outcome.
+    pub(crate) fn is_fire_and_forget(&self, has_tag: bool) -> bool {
+        match self.source_mode {
+            SourceMode::Redelivers => false,
+            SourceMode::Waits => !has_tag || self.is_adopted(),
+            SourceMode::Unacknowledged => true,
+        }
+    }
+
+    /// Returns whether a full route may drop a message that needs no acknowledgement.
+    pub(crate) fn may_be_shed(&self) -> bool {
+        match self.source_mode {
+            SourceMode::Redelivers => false,
+            SourceMode::Waits => !self.terms.guarantee.resends() || self.is_adopted(),
+            SourceMode::Unacknowledged => true,
+        }
+    }
 }

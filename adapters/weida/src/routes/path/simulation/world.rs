@@ -10,12 +10,13 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 use weida_engine::adapter::{Flow, LossPolicy, OwnPath, RouteSpec, SinkCaps, SourceCaps};
 use weida_engine::engine::{
-    DeadLetterTarget, Lifetime, Overflow, PlanKind, Policy, RouteSettings, RouteStore as _,
+    DeadLetterTarget, Lifetime, Overflow, OwnKeys, PlanKind, RouteSettings, RouteStore as _,
     SpoolPlan, Unroutable, UnroutableBasis,
 };
 use weida_engine::{
     AckAction, ConnectionState, Delivery, DeliveryPlan, DropCause, Envelope, Keeps, Outcome,
-    Patience, Refusal, Route, SinkHandle, SourceHandle, SourceMode, Template, Topic, WEIDA,
+    Patience, Refusal, Route, SinkHandle, SourceHandle, SourceKind, SourceMode, Template, Topic,
+    WEIDA,
 };
 
 use super::SEEDS_PER_KIND;
@@ -267,21 +268,21 @@ fn reader(
     spec.route.filters = topics.map(|topic| topic.to_string()).collect();
     spec.source.own_path = setup.has_path.then_some(OwnPath::Published);
     spec.spools_for_other_readers = fault != Some(Fault::ReaderNeverSpools);
-    spec.settings.own_policy = setup.has_path.then(|| Policy {
-        plan: own_kind.plan,
-        on_unroutable: own_kind.on_unroutable,
-        ..spec.settings.policy()
-    });
+    spec.settings.own_keys = OwnKeys {
+        max_guarantee: own_kind.plan.best(),
+        default_unroutable: None,
+        ..OwnKeys::NONE
+    };
     if setup.has_several_writers && kind.plan == DeliveryPlan::AtMostOnce {
         spec.settings.dead_letter = DeadLetterTarget::Discard;
     }
     match fault {
         Some(Fault::WriterDoesNotWait) => {
             spec.loss = LossPolicy::Accept;
-            spec.settings.own_policy = None;
+            spec.settings.own_keys = OwnKeys::ALL;
         }
         Some(Fault::ReaderAlwaysSpools) => spec.settings.spool = SpoolPlan::SPILL,
-        Some(Fault::BacklogFollowsWriters) => spec.settings.own_policy = None,
+        Some(Fault::BacklogFollowsWriters) => spec.settings.own_keys = OwnKeys::ALL,
         _ => {}
     }
     spec
@@ -671,6 +672,9 @@ impl World {
             Sender::Forgets => SourceMode::Waits,
             Sender::AcceptsLoss => SourceMode::Unacknowledged,
         };
+        if self.sources[source].source_type == SourceType::Timer {
+            envelope.source_kind = SourceKind::Timer;
+        }
         let is_acknowledged = message.sender == Sender::Redelivers;
         if is_acknowledged {
             self.sources[source].unacknowledged.insert(number);
