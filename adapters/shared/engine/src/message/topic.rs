@@ -2,7 +2,10 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::hash::Hasher as _;
 use std::sync::Arc;
+
+use rustc_hash::FxHasher;
 
 use crate::message::names::syntax::STORED;
 use crate::message::names::{NameError, TopicSyntax, WEIDA};
@@ -44,6 +47,26 @@ impl Topic {
     /// See [`TopicSyntax::name_to`].
     pub fn to_syntax(&self, target: &TopicSyntax) -> Result<String, NameError> {
         self.syntax.unbounded().name_to(target, &self.name)
+    }
+
+    /// Returns a hash of the topic's levels, which is the same in every syntax.
+    #[inline]
+    pub(crate) fn hash_levels(&self) -> u64 {
+        let mut hasher = FxHasher::default();
+        if self.name.as_bytes().contains(&b'%') {
+            let mut decoded = String::new();
+            for level in self.syntax.split(&self.name) {
+                decoded.clear();
+                self.syntax.decode(level, &mut decoded);
+                hasher.write(decoded.as_bytes());
+            }
+        } else {
+            let separator = self.syntax.rules().separator;
+            for level in self.name.as_bytes().split(|byte| *byte == separator) {
+                hasher.write(level);
+            }
+        }
+        hasher.finish()
     }
 
     /// Returns the first letter of a syntax in [`STORED`], and the name in that syntax. A topic of
@@ -98,6 +121,24 @@ mod tests {
         const PIPES: TopicSyntax = TopicSyntax::new('|');
         let topic = Topic::new(&PIPES, "a|b.c");
         assert_eq!(topic.to_stored(), (b'w', "a.b%2Ec".into()));
+    }
+
+    #[test]
+    fn topic_has_one_hash_in_every_spelling() {
+        let names = ["a/b", "a.b", "ab", "a/b/", "a//b", "v1.0/a b/*", "100%/%2E"];
+        let hashes = names.map(|name| {
+            let topic = Topic::new(STORED[1].1, name);
+            for (label, syntax) in STORED {
+                let translated = Topic::new(syntax, topic.to_syntax(syntax).unwrap());
+                assert_eq!(
+                    translated.hash_levels(),
+                    topic.hash_levels(),
+                    "{name} {label}"
+                );
+            }
+            topic.hash_levels()
+        });
+        assert_eq!(std::collections::HashSet::from(hashes).len(), names.len());
     }
 
     #[test]

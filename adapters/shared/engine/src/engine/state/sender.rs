@@ -149,7 +149,11 @@ pub(super) fn key_of(envelope: &Envelope, settings: &RouteSettings) -> u64 {
         return 0;
     }
     let own_key = envelope.ordering_key.as_deref();
-    let key = own_key.unwrap_or(envelope.topic.as_str().as_bytes());
+    // A backlog may be from before a reload that has put a path or another source in front.
+    let key = match own_key {
+        Some(key) => FxBuildHasher.hash_one(key),
+        None => envelope.topic.hash_levels(),
+    };
     // The parts of a tick all have its topic, but one that fails must not hold up the others.
     if own_key.is_none() && envelope.part_position != 0 && envelope.terms.is_tick {
         return FxBuildHasher.hash_one((key, envelope.part_position));
@@ -159,6 +163,6 @@ pub(super) fn key_of(envelope: &Envelope, settings: &RouteSettings) -> u64 {
         Some(site) if own_key.is_none() || settings.has_keys_per_peer => {
             FxBuildHasher.hash_one((site, key))
         }
-        Some(_) | None => FxBuildHasher.hash_one(key),
+        Some(_) | None => key,
     }
 }
