@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use weida_engine::adapter::{
     Acks, Deletions, Flow, Origin, OwnPath, PEER_WRITER_PREFIX, SinkCaps, SourceCaps, Support,
@@ -48,6 +49,12 @@ impl Resolved {
         self.route.plan.best().is_kept() && origins.any(|(_, origin)| origin.flow.can_wait())
     }
 
+    /// Returns the `timeout` that binds all messages that leave the route, if there is one.
+    fn timeout(&self) -> Option<Duration> {
+        let own = self.draft.options.timeout.map(|timeout| timeout.get());
+        own.or(self.settings.writers_timeout)
+    }
+
     /// Returns [`RouteConfig::ordering_units`](super::RouteConfig::ordering_units).
     pub(super) fn ordering_units(&self) -> BTreeSet<&'static str> {
         let origins = self.origins.iter();
@@ -81,6 +88,8 @@ struct Feed {
     keys: Vec<RouteOptions>,
     /// Whether the topic of each writer names its message.
     names_message: bool,
+    /// The longest `timeout` of the writers, if all have one.
+    timeout: Option<Duration>,
     /// The largest message that a writer takes.
     max_message_bytes: usize,
     /// Whether a writer adds the headers of clients.
@@ -120,9 +129,12 @@ impl Feed {
         }
         let routes = || writers.iter().map(|writer| &writer.route);
         let stamps = declared.iter().map(|writer| writer.stamps.clone());
+        let timeouts = declared.iter().map(|writer| writer.timeout());
+        let timeouts = timeouts.collect::<Option<Vec<_>>>().unwrap_or_default();
         Self {
             origins,
             keys,
+            timeout: timeouts.into_iter().max(),
             names_message: routes().all(|route| route.topic.names_message()),
             max_message_bytes: routes().fold(0, |max, route| max.max(route.max_message_bytes)),
             has_clients: routes().any(|route| route.add_client_headers),
@@ -237,9 +249,13 @@ fn resolve(
     };
     let mut route = route(&draft, feed, &templates, pipeline.as_ref(), max_bytes, out);
     route.arrival_columns = stamps.columns().to_vec();
+    let mut settings = draft.settings(&route, own.own_keys());
+    if draft.options.timeout.is_none() {
+        settings.writers_timeout = feed.timeout;
+    }
     Some(Resolved {
         stamps,
-        settings: draft.settings(&route, own.own_keys()),
+        settings,
         dead_letter_route: dead_letter_route(&draft, feed),
         reply_transform: expressions::compile_reply_transform(&draft, out).map(Arc::new),
         draft,

@@ -182,6 +182,33 @@ fn stored_message_keeps_the_policy_of_its_writer_until_a_key_replaces_it() {
 }
 
 #[test]
+fn backlog_gets_the_longest_timeout_if_all_writers_have_one_and_the_reader_none() {
+    for (keys, expected) in [
+        (["", "timeout = '10s'", "timeout = '1m'"], Some(60)),
+        (["", "timeout = '10s'", ""], None),
+        (
+            ["timeout = '1h'", "timeout = '10s'", "timeout = '1m'"],
+            None,
+        ),
+    ] {
+        // The timeouts pass through a further path.
+        let routes = [
+            (READ_NEXT, TO_B),
+            (A, WRITE),
+            (QUEUE, WRITE),
+            (READ, WRITE_NEXT),
+        ];
+        let mut text = with_routes(&routes);
+        for (index, key) in keys.iter().enumerate() {
+            text = text.replace(&format!("'r{index}'"), &format!("'r{index}'\n{key}"));
+        }
+        let (config, _) = load_with(&text, &[]).expect("at most warnings");
+        let timeout = config.routes[0].settings.writers_timeout;
+        assert_eq!(timeout.map(|time| time.as_secs()), expected, "{keys:?}");
+    }
+}
+
+#[test]
 fn only_its_own_key_lets_a_reader_release_unconfirmed_messages() {
     let trust = format!("\n[identity]\ntrust = ['sha256:{}']", "ab".repeat(32));
     let lossy = "delivery = 'at-most-once'";

@@ -66,6 +66,9 @@ pub struct RouteSettings {
     pub refuses_in_order: bool,
     /// The limit on all time since the arrival of a one-way message.
     pub lifetime: Lifetime,
+    /// The longest `timeout` of the writers of the route's path, if all have one and the route has none.
+    /// It limits the messages that the route has taken before it read the path.
+    pub writers_timeout: Option<Duration>,
     /// Whether the route takes all that its source offers while the destination is unavailable,
     /// because the time that a message spends there would not count toward its `lifetime`.
     pub drains_source: bool,
@@ -141,6 +144,7 @@ impl Default for RouteSettings {
             max_waiting_keys: Self::MAX_WAITING_KEYS,
             refuses_in_order: false,
             lifetime: Lifetime::Unlimited,
+            writers_timeout: None,
             drains_source: false,
             fixed_destination: false,
             acks_in_order: false,
@@ -185,6 +189,15 @@ impl RouteSettings {
         self.spool.write_bytes(self.buffer_bytes)
     }
 
+    /// Returns the limit on all time since the arrival of a one-way message.
+    pub(crate) const fn lifetime_of(&self, envelope: &Envelope) -> Lifetime {
+        match self.writers_timeout {
+            // A message from a writer has brought the end of that writer's timeout.
+            Some(timeout) if envelope.terms.from_writer.is_none() => Lifetime::Timeout(timeout),
+            Some(_) | None => self.lifetime,
+        }
+    }
+
     /// Returns the end of the route's [`Lifetime`] for a message.
     pub(crate) fn timeout_at(&self, envelope: &Envelope) -> Option<Instant> {
         let tick_period = if envelope.terms.is_tick {
@@ -192,7 +205,7 @@ impl RouteSettings {
         } else {
             None
         };
-        let lifetime = match (self.lifetime, tick_period) {
+        let lifetime = match (self.lifetime_of(envelope), tick_period) {
             (Lifetime::Timeout(timeout), Some(period)) => timeout.min(period),
             (Lifetime::Timeout(limit), None) | (_, Some(limit)) => limit,
             (Lifetime::Unlimited, None) => return None,

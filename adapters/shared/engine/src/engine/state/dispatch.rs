@@ -293,7 +293,8 @@ impl RouteCore {
         }
         let mut envelope = Arc::clone(&entry.envelope);
         // Only the sink's copy gets this, because the route may still write its own to the spool.
-        if matches!(self.settings.lifetime, Lifetime::Timeout(_)) && !entry.is_request() {
+        let lifetime = self.settings.lifetime_of(&envelope);
+        if matches!(lifetime, Lifetime::Timeout(_)) && !entry.is_request() {
             let deliver_by = earliest(envelope.deliver_by, entry.timeout.end());
             Arc::make_mut(&mut envelope).deliver_by = deliver_by;
         }

@@ -147,9 +147,10 @@ impl RouteCore {
         self.dequeue(index, now);
         let envelope = &self.entries[index].envelope;
         // The gateway has chosen this deadline, because the sender accepts a loss.
-        let is_default_expiry = !matches!(self.settings.lifetime, Lifetime::Timeout(_))
-            && self.entries[index].guarantee() == Guarantee::BestEffort
-            && self.entries[index].deadline().is_some_and(|at| at <= now);
+        let is_default_expiry =
+            !matches!(self.settings.lifetime_of(envelope), Lifetime::Timeout(_))
+                && self.entries[index].guarantee() == Guarantee::BestEffort
+                && self.entries[index].deadline().is_some_and(|at| at <= now);
         if envelope.is_expired(now) || is_default_expiry || envelope.terms.is_tick {
             self.finish(index, Outcome::Expired, now);
         } else {

@@ -311,3 +311,23 @@ async fn backlog_keeps_its_guarantee_when_the_source_changes_but_not_against_a_k
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn timeout_of_the_writers_binds_only_the_backlog_from_before_the_path() {
+    let mut route = Route::new(|settings| settings.spool = SpoolPlan::DEFAULT);
+    route.sink.set_state(disconnected());
+    route.send("a", [1]);
+    let mut of_former_writer = message("a", 2);
+    of_former_writer.terms.from_writer = Some(crate::WriterKeys::default());
+    route.push(of_former_writer);
+    route.acks().await;
+    let ends = route.engine.prepare(RouteSettings {
+        writers_timeout: Some(SECOND * 10),
+        ..route.source.settings().clone()
+    });
+    sleep(SECOND * 11).await;
+    ends.activate();
+    route.sink = ends.sink().unwrap();
+    assert_eq!(route.accept_all().await, [2]);
+    assert_eq!(route.dead_letters(), [(1, DropCause::Expired)]);
+}
