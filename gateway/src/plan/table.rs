@@ -242,7 +242,8 @@ pub struct DeadLetterOptions {
     pub on_full: Option<DeadLetterFullPolicy>,
     /// Maximum number of attempts for a request, or for a message that the consumers of a weida
     /// queue requeue. Unless the value is below the default, that message must also have failed for
-    /// ten minutes in which others succeeded.
+    /// ten minutes in which others succeeded. A lower value also limits how often a message may end
+    /// the connection to its destination.
     #[default(Count::new(16))]
     pub max_attempts: Count<1, 1_000_000>,
     /// With `to = "broker"`, states that the source queue has a dead-letter exchange.

@@ -358,12 +358,13 @@ async fn success_counts_even_if_the_body_is_missing_or_huge_or_the_connection_cl
 #[tokio::test]
 async fn message_that_keeps_ending_the_connection_of_a_healthy_server_is_poison() {
     let mut hook = Webhook::start("").await;
-    hook.send("t", &["poison", "good"]).await;
+    hook.send("t", &["poison", "good", "last"]).await;
     loop {
         let request = hook.next().await;
         match &*request.body {
             "poison" => drop(request),
-            "good" => break,
+            "good" => request.respond("200"),
+            "last" => break,
             _ => request.respond("405"),
         }
     }

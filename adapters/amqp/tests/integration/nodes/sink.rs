@@ -382,6 +382,9 @@ async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
     }
     let mut peer = accept_connection_and_link(&broker).await;
     accept_delivery(&mut peer, "2").await;
+    assert_delivered(&mut peer, &["1"]).await;
+    drop(peer);
+    let mut peer = accept_connection_and_link(&broker).await;
     accept_delivery(&mut peer, "3").await;
     assert_all_acknowledged(&mut source).await;
     let [(dead_letter, cause)] = &*harness.route_table.dead_letters() else {

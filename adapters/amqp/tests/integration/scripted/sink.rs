@@ -280,14 +280,19 @@ async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
         assert_next_bodies(&mut harness.next_peer().await, bodies).await;
     }
     let mut peer = harness.next_peer().await;
-    assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["1", "2"]);
+    assert_next_bodies(&mut peer, &["1"]).await;
+    peer.confirm(1).await;
+    assert_next_bodies(&mut peer, &["0"]).await;
+    drop(peer);
+    let mut peer = harness.next_peer().await;
+    assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["2"]);
     let poison = ("0".to_owned(), DropCause::AttemptsExhausted);
     assert_eq!(dead_letters(&harness), [poison]);
     harness.shutdown(peer).await;
 }
 
 /// Closes the connection that carries the message `poison` once the message `slow` is in flight on
-/// any connection. Confirms `slow` only after a message has been dead-lettered.
+/// any connection. Confirms `slow` only after `poison` has been sent four times.
 async fn serve_poison(
     mut peer: Peer,
     slow_in_flight: Arc<AtomicBool>,
@@ -301,7 +306,7 @@ async fn serve_poison(
             has_poison |= is_poison;
             has_slow |= !is_poison;
             slow_in_flight.fetch_or(has_slow, Ordering::SeqCst);
-        } else if has_slow && route_table.counters("r").dead_lettered.total() > 0 {
+        } else if has_slow && route_table.counters("r").duplicates_possible >= 3 {
             peer.confirm(1).await;
             peer.read_until(&[]).await;
             return;
@@ -329,8 +334,7 @@ async fn poison_message_does_not_dead_letter_messages_of_other_routes() {
         () = assert_all_acknowledged(&mut other) => {}
     }
     assert_eq!(harness.route_table.counters("other").delivered, 1);
-    let poison = ("poison".to_owned(), DropCause::AttemptsExhausted);
-    assert_eq!(dead_letters(&harness), [poison]);
+    assert_eq!(dead_letters(&harness), []);
 }
 
 #[tokio::test]

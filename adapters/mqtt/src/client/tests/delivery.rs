@@ -99,7 +99,7 @@ async fn poison_message_does_not_affect_other_routes() {
         let sinks = vec![sink("a", qos), sink("b", qos)];
         let mut fixture = Fixture::start(broker, route_table.clone(), Vec::new(), sinks);
         let _sources = [
-            feed_envelopes(&route_table, "a", [envelope("b", "poison")].into_iter()),
+            feed(&route_table, "a", &["poison", "good"]),
             feed(&route_table, "b", &["1", "2"]),
         ];
         let mut peer = fixture.accept_connection(false).await;
@@ -107,7 +107,7 @@ async fn poison_message_does_not_affect_other_routes() {
             let counters = route_table.counters(name);
             counters.delivered + counters.dead_lettered.total()
         };
-        while finished("a") + finished("b") < 3 {
+        while finished("a") + finished("b") < 4 {
             // The broker is slow, so it reads several packets before it responds.
             let mut received = Vec::new();
             while let Ok(packet) = timeout(Duration::from_secs(1), peer.next()).await {

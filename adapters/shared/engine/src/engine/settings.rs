@@ -109,8 +109,8 @@ pub struct RouteSettings {
     pub dead_letter: DeadLetterTarget,
     /// Whether a message is rejected when the dead-letter store is full. Otherwise the route waits.
     pub refuse_when_dead_letters_full: bool,
-    /// The maximum number of connection losses with a message in flight before it counts as a
-    /// poison message. The engine usually identifies one after four.
+    /// The most attempts of a request. A value below the default also limits how often a message may
+    /// end the connection.
     pub max_attempts: u32,
     /// The route's rate limit.
     pub rate: Option<Rate>,
@@ -162,7 +162,7 @@ impl Default for RouteSettings {
             has_keys_per_peer: false,
             dead_letter: DeadLetterTarget::Discard,
             refuse_when_dead_letters_full: false,
-            max_attempts: 16,
+            max_attempts: Self::MAX_ATTEMPTS,
             rate: None,
             dedup: None,
             report: None,
@@ -174,6 +174,9 @@ impl Default for RouteSettings {
 impl RouteSettings {
     /// The value of [`max_read_bytes`](Self::max_read_bytes) if memory is ample.
     pub const MAX_READ_BYTES: usize = 128 << 20;
+
+    /// The default of [`max_attempts`](Self::max_attempts).
+    pub const MAX_ATTEMPTS: u32 = 16;
 
     /// The value of [`max_waiting_keys`](Self::max_waiting_keys) if memory is ample.
     pub const MAX_WAITING_KEYS: usize = 100_000;

@@ -83,7 +83,7 @@ pub struct Call {
 /// | no subscriber, unknown endpoint | follows `on_unroutable` |
 /// | any other `Refused` or `Dropped` | dead-letters the message |
 /// | `Uncertain` | retries, and dead-letters the message if others show that it is at fault |
-/// | `Indeterminate` | resends it, and dead-letters it if connections keep failing on it |
+/// | `Indeterminate` | resends it, and dead-letters it if it keeps ending connections on which others succeed |
 ///
 /// The route sends several messages of one key at once. To keep them in order, a sink sends them as
 /// received, and when it fails one it also fails the later ones of that key that it has not sent.

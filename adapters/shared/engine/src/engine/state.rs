@@ -503,6 +503,7 @@ impl RouteCore {
         self.window.start_handover(now);
         self.set_sink(sink, now);
         // The reload may have fixed the cause of a failure, so every key tries again at once.
+        self.keys.release_suspects();
         self.shorten_waits(Duration::ZERO, now);
         self.sources.notify_all();
     }

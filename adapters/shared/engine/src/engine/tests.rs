@@ -323,11 +323,69 @@ async fn poison_message_is_isolated_and_dead_lettered() {
     assert_eq!(route.complete_next(Outcome::Accepted).await, [1]);
     assert_eq!(route.complete_next(Outcome::Indeterminate).await, [2]);
     assert_eq!(route.complete_next(Outcome::Indeterminate).await, [2]);
-    assert_eq!(route.state(), RouteState::Failing);
-    assert_eq!(route.accept_all().await, [3]);
+    assert_eq!(route.state(), RouteState::Retrying);
+    assert_eq!(route.complete_next(Outcome::Accepted).await, [3]);
+    assert_eq!(route.complete_next(Outcome::Indeterminate).await, [2]);
+    assert!(route.accept_all().await.is_empty());
     assert_eq!(route.dead_letters(), [(2, DropCause::AttemptsExhausted)]);
     sleep(SECOND * 60).await;
     assert_eq!(route.state(), RouteState::Idle);
+}
+
+impl Route {
+    /// Ends the connection at every message for `time`, and returns how often it has.
+    async fn close_at_every_message(&mut self, time: Duration) -> usize {
+        let end = Instant::now() + time;
+        let mut connections = 0;
+        while let batch @ [_, ..] = &*self.take_within(end - Instant::now()).await {
+            let lost = batch.iter().map(|sent| (sent.id, Outcome::Indeterminate));
+            self.sink.complete(lost);
+            self.sink.set_state(disconnected());
+            self.sink.set_state(ConnectionState::Connected);
+            connections += 1;
+        }
+        connections
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn destination_that_closes_at_every_message_is_an_outage() {
+    for topics in [1, 10] {
+        let mut route = Route::new(|_| {});
+        for number in 0..100 {
+            route.send(&(number % topics).to_string(), [number]);
+        }
+        let connections = route.close_at_every_message(SECOND * 3600).await;
+        assert!(connections < 1500, "{connections}");
+
+        let recovered_at = Instant::now();
+        let arrived = route.accept_all().await;
+        // The last attempt to take a message has waited for 30 s.
+        assert!(recovered_at.elapsed() < SECOND * 36);
+        assert_eq!(route.dead_letters(), []);
+        assert_eq!(route.engine.counters().delivered, 100);
+        for topic in 0..topics {
+            let last = arrived.iter().rfind(|number| *number % topics == topic);
+            assert_eq!(last, Some(&(100 - topics + topic)));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lone_suspect_backs_off_and_is_poison_once_another_message_succeeds() {
+    for next_topic in ["a", "b"] {
+        let mut route = Route::new(|_| {});
+        route.send("a", [1]);
+        let connections = route.close_at_every_message(SECOND * 3600).await;
+        assert!(connections < 30, "{connections}");
+        assert_eq!(route.dead_letters(), []);
+
+        route.send(next_topic, [2]);
+        assert_eq!(route.complete_next(Outcome::Accepted).await, [2]);
+        assert_eq!(route.close_at_every_message(SECOND).await, 1);
+        assert_eq!(route.dead_letters(), [(1, DropCause::AttemptsExhausted)]);
+        assert_eq!(route.engine.counters().delivered, 1);
+    }
 }
 
 #[tokio::test(start_paused = true)]

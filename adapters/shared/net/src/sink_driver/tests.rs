@@ -277,7 +277,10 @@ async fn only_lost_connections_make_a_message_poison() {
         (ConnectionEnd::Interrupted, false),
         (ConnectionEnd::Lost, true),
     ] {
-        let mut rig = Rig::new(RouteSettings::default());
+        let mut rig = Rig::new(RouteSettings {
+            max_attempts: 4,
+            ..RouteSettings::default()
+        });
         rig.push(1);
         for _ in 0..40 {
             let written = tokio::time::timeout(60 * SECOND, rig.write()).await;

@@ -29,11 +29,8 @@ const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_FAULTY_KEYS: usize = 16_384;
 /// A message that was in flight at this many connection losses is sent alone.
 pub(super) const SUSPECT_AFTER: u32 = 2;
-/// A message is poison once this many connections were lost with it in flight, the last time alone.
+/// A message needs evidence once this many connections were lost with it in flight, the last time alone.
 const POISON_AFTER: u32 = 4;
-/// Replaces [`POISON_AFTER`] while nothing has been delivered since the last poison message,
-/// because a broken link is then the more likely cause.
-const POISON_AGAIN_AFTER: u32 = 8;
 /// A connection loss this soon after a denial does not count against the messages in flight.
 const CLOSE_AFTER_DENIAL: Duration = Duration::from_millis(500);
 
@@ -52,7 +49,9 @@ const CLOSE_AFTER_DENIAL: Duration = Duration::from_millis(500);
 /// failed. [`order`](super::order) restores the order if the first is accepted after all.
 ///
 /// A lost connection does not name its cause either. A message that was in flight at several losses
-/// is a *suspect*, and is sent alone. If the connection still ends, it is a *poison message*.
+/// is a *suspect*, and is sent alone. If the connection still ends, the message waits, and later ones
+/// of its key are sent as probes at once. It is retried directly after any success, and is a *poison
+/// message* if the connection ends then. A destination that closes at every message is only down.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     deliveries: u64,
@@ -64,8 +63,10 @@ pub(super) struct Evidence {
     /// When a message was last at fault.
     last_fault: Option<Instant>,
     faulty_keys: BTreeSet<u64>,
-    /// Whether no message has been delivered since the last poison message.
-    after_poison: bool,
+    /// Whether a message has been delivered since the last connection loss.
+    has_delivered_since_loss: bool,
+    /// The failures of suspects and their probes since the last delivery.
+    failed_trials: u32,
     /// When the destination last denied a topic.
     denied_at: Option<Instant>,
 }
@@ -90,9 +91,25 @@ pub(super) struct KeyEvidence {
     counted_until: Instant,
     /// The failures that came after a success of another key.
     isolated_failures: u32,
-    probes: u32,
+    pub(super) probes: Probes,
+}
+
+/// The position of a key's probes among its messages.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Probes {
+    count: u32,
     /// The sequence number of the last probe that was chosen in order.
-    probed: u64,
+    last: u64,
+}
+
+/// What a connection loss shows about a message that was in flight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LossVerdict {
+    /// It may be chance.
+    Resend,
+    /// Either the message is poison, or the destination closes the connection at every message.
+    NeedsEvidence,
+    Poison,
 }
 
 /// An attempt that ended with an uncertain failure.
@@ -130,7 +147,7 @@ impl Evidence {
     pub(super) fn record_delivery(&mut self, key: u64, seq: u64, serial: u64, is_healthy: bool) {
         self.deliveries += 1;
         self.has_new_failing_key = false;
-        self.after_poison = false;
+        self.has_delivered_since_loss = true;
         let successes = &mut self.successes;
         successes.newest_seq = successes.newest_seq.max(seq);
         if is_healthy {
@@ -193,8 +210,7 @@ impl Evidence {
                 deliveries: self.deliveries,
                 isolated_for: Duration::ZERO,
                 isolated_failures: 0,
-                probes: 0,
-                probed: 0,
+                probes: Probes::default(),
             });
             self.has_new_failing_key = true;
             return Duration::ZERO;
@@ -249,17 +265,29 @@ impl Evidence {
             .is_some_and(|at| now < at + CLOSE_AFTER_DENIAL)
     }
 
-    /// Records the connection loss number `losses` of a message, and returns whether it is poison.
-    pub(super) fn record_loss(&mut self, losses: u32, was_alone: bool, max_attempts: u32) -> bool {
-        let limit = if self.after_poison {
-            POISON_AGAIN_AFTER
-        } else {
-            POISON_AFTER
-        };
+    /// Records the connection loss number `losses` of a message.
+    pub(super) fn record_loss(&mut self, losses: u32, was_alone: bool) -> LossVerdict {
+        let follows_delivery = std::mem::take(&mut self.has_delivered_since_loss);
         // With other messages in flight, any of them may have ended the connection.
-        let is_poison = was_alone && losses >= limit.min(max_attempts);
-        self.after_poison |= is_poison;
-        is_poison
+        if !was_alone || losses < POISON_AFTER {
+            LossVerdict::Resend
+        } else if follows_delivery {
+            LossVerdict::Poison
+        } else {
+            LossVerdict::NeedsEvidence
+        }
+    }
+
+    /// Records a failure of a suspect or its probe, and returns how many there were before it since the
+    /// last delivery.
+    pub(super) const fn record_failed_trial(&mut self) -> u32 {
+        self.failed_trials = self.failed_trials.saturating_add(1);
+        self.failed_trials - 1
+    }
+
+    /// Ends the series of such failures, and returns whether there was one.
+    pub(super) fn end_trials(&mut self) -> bool {
+        std::mem::take(&mut self.failed_trials) > 0
     }
 
     /// Forgets what the uncertain failures have shown, because the destination may have changed.
@@ -267,7 +295,6 @@ impl Evidence {
         self.successes.healthy_serial = None;
         *self = Self {
             successes: self.successes,
-            after_poison: self.after_poison,
             denied_at: self.denied_at,
             ..Self::default()
         };
@@ -291,21 +318,21 @@ impl Successes {
     }
 }
 
-impl KeyEvidence {
+impl Probes {
     /// Returns the probe that follows a failure of the key's first message, `failed`. `newest` is
     /// the key's last message, and `after` returns the one that follows a sequence number.
-    pub(super) fn next_probe(
+    pub(super) fn next_after(
         &mut self,
         failed: u64,
         newest: Option<u64>,
         after: impl Fn(u64) -> Option<u64>,
     ) -> Option<u64> {
-        self.probes = self.probes.wrapping_add(1);
-        if self.probes.is_multiple_of(NEWEST_EVERY) {
+        self.count = self.count.wrapping_add(1);
+        if self.count.is_multiple_of(NEWEST_EVERY) {
             return newest.filter(|newest| *newest > failed);
         }
-        let next = after(self.probed.max(failed)).or_else(|| after(failed));
-        self.probed = next.unwrap_or(failed);
+        let next = after(self.last.max(failed)).or_else(|| after(failed));
+        self.last = next.unwrap_or(failed);
         next
     }
 }
@@ -400,20 +427,23 @@ mod tests {
         assert!(!evidence.is_probe_due(&key, now + PROBE_AGAIN_AFTER));
         assert!(evidence.is_probe_due(&key, now + PROBE_AFTER));
         let after = |seq| (seq < 6).then_some(seq + 1);
-        let probes = [(); 7].map(|()| key.next_probe(1, Some(6), after).unwrap());
+        let probes = [(); 7].map(|()| key.probes.next_after(1, Some(6), after).unwrap());
         assert_eq!(probes, [2, 3, 4, 6, 5, 6, 2]);
     }
 
     #[test]
-    fn second_poison_message_in_a_row_needs_twice_the_losses() {
-        let losses = |evidence: &mut Evidence, was_alone| {
-            (1..100).find(|losses| evidence.record_loss(*losses, was_alone, 16))
-        };
-        let mut evidence = Evidence::default();
-        assert_eq!(losses(&mut evidence, false), None);
-        assert_eq!(losses(&mut evidence, true), Some(4));
-        assert_eq!(losses(&mut evidence, true), Some(8));
-        evidence.record_delivery(0, 0, 0, true);
-        assert_eq!(losses(&mut evidence, true), Some(4));
+    fn message_is_poison_only_if_it_ends_a_connection_directly_after_a_delivery() {
+        use LossVerdict::{NeedsEvidence, Poison, Resend};
+
+        for (losses, was_alone, expected) in [
+            (3, true, [Resend, Resend]),
+            (99, false, [Resend, Resend]),
+            (4, true, [Poison, NeedsEvidence]),
+        ] {
+            let mut evidence = Evidence::default();
+            evidence.record_delivery(0, 0, 0, true);
+            let verdicts = [(); 2].map(|()| evidence.record_loss(losses, was_alone));
+            assert_eq!(verdicts, expected);
+        }
     }
 }

@@ -62,9 +62,9 @@ impl HeadOfLine {
         match key.wait().map(|wait| (wait.cause, self.has_consumers)) {
             _ if self.drains_source => true,
             // Such an answer may depend on the message, even if all have the same destination.
-            Some((WaitCause::Uncertain, _) | (WaitCause::Unavailable, None)) => {
-                self.is_backlog_growth_small
-            }
+            Some(
+                (WaitCause::Uncertain | WaitCause::Suspect, _) | (WaitCause::Unavailable, None),
+            ) => self.is_backlog_growth_small,
             Some(
                 (WaitCause::Unavailable, Some(_))
                 | (WaitCause::QueueFull | WaitCause::NoSubscriber | WaitCause::ConnectionLost, _),
@@ -73,10 +73,10 @@ impl HeadOfLine {
         }
     }
 
-    /// Returns whether more messages are needed to tell the cause of a key's uncertain failure.
+    /// Returns whether more messages are needed to tell the cause of a key's failure.
     pub(super) fn needs_evidence(&self, key: &Key) -> bool {
         let cause = key.wait().map(|wait| wait.cause);
-        cause == Some(WaitCause::Uncertain) && self.may_spool(key)
+        matches!(cause, Some(WaitCause::Uncertain | WaitCause::Suspect)) && self.may_spool(key)
     }
 
     /// Returns whether another key has succeeded with a message that was sent during this wait.
@@ -125,7 +125,7 @@ impl HeadOfLine {
     /// Returns how long a key waits before it counts as blocking others. The more likely it is that
     /// they could be delivered, the shorter is the time. `None` means that they could not.
     fn blocks_after(&self, key: &Key, wait: &Wait) -> Option<Duration> {
-        use WaitCause::{ConnectionLost, NoSubscriber, QueueFull, Unavailable, Uncertain};
+        use WaitCause::{ConnectionLost, NoSubscriber, QueueFull, Suspect, Unavailable, Uncertain};
 
         let is_singled_out = self.is_singled_out(wait);
         let is_overtaken = key
@@ -136,9 +136,9 @@ impl HeadOfLine {
             (ConnectionLost, _) => None,
             _ if self.drains_source => Some(SPOOL_AFTER),
             // Every message fails alike, and a new one would arrive without the spool.
-            (Uncertain, _) if self.has_source_room && !is_singled_out => None,
+            (Uncertain | Suspect, _) if self.has_source_room && !is_singled_out => None,
             // A spooled message cannot be rejected to its source, so let the probes decide first.
-            (Uncertain, _) if self.rejects_to_source => {
+            (Uncertain | Suspect, _) if self.rejects_to_source => {
                 if is_singled_out && key.queue.len() >= FEW_MESSAGES {
                     Some(Duration::ZERO)
                 } else {
@@ -146,8 +146,10 @@ impl HeadOfLine {
                 }
             }
             // Others succeed, but their acknowledgements wait behind this message.
-            (Uncertain, _) if is_singled_out && self.acks_in_order => Some(Duration::ZERO),
-            (Uncertain, _) => Some(SPOOL_AFTER),
+            (Uncertain | Suspect, _) if is_singled_out && self.acks_in_order => {
+                Some(Duration::ZERO)
+            }
+            (Uncertain | Suspect, _) => Some(SPOOL_AFTER),
             (Unavailable | QueueFull | NoSubscriber, Some(any)) => any.then_some(SPOOL_KEY_AFTER),
             (Unavailable, None) if is_singled_out => Some(SPOOL_KEY_AFTER),
             // All keys wait for the same queue or topic.
@@ -183,6 +185,7 @@ mod tests {
             recovery_end: None,
             others_had_consumers: false,
             probe: None,
+            probes: None,
             blocks_others: false,
             unloaded: None,
         });

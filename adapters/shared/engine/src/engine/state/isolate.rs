@@ -84,7 +84,8 @@ impl RouteCore {
             let is_idle = now < wait.until
                 && key.in_flight == 0
                 && wait.probe.is_none()
-                && key.overtaken.is_none();
+                && key.overtaken.is_none()
+                && !key.has_suspect();
             let is_in_the_way = wait.unloaded.is_some() || head_of_line.may_block_others(key, now);
             if is_idle && is_in_the_way && can_unload(&first) {
                 firsts.push(first);
@@ -143,7 +144,7 @@ impl RouteCore {
                 continue;
             };
             let is_failing = match wait.cause {
-                WaitCause::Uncertain => true,
+                WaitCause::Uncertain | WaitCause::Suspect => true,
                 WaitCause::Unavailable => {
                     self.sink.has_consumers.is_none() && head_of_line.may_block_others(key, now)
                 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Entry;
+use super::evidence::Probes;
 use super::history::{Doubt, Failures};
 use crate::message::outcome::Reason;
 use crate::metrics::{RetryCause, RouteState};
@@ -61,6 +62,8 @@ pub(super) struct Wait {
     /// The message that is sent next, ahead of the first and regardless of the backoff. See
     /// [`evidence`](super::evidence).
     pub(super) probe: Option<u64>,
+    /// Set if later messages are sent as probes for as long as the backoff lasts.
+    pub(super) probes: Option<Probes>,
     /// Whether the key's messages may be blocking other keys. See
     /// [`head_of_line`](super::head_of_line).
     pub(super) blocks_others: bool,
@@ -111,6 +114,8 @@ pub(super) enum WaitCause {
     QueueFull,
     NoSubscriber,
     ConnectionLost,
+    /// The first message ends every connection. Only a success of another one ends this wait early.
+    Suspect,
     /// See [`evidence`](super::evidence).
     Uncertain,
 }
@@ -118,7 +123,7 @@ pub(super) enum WaitCause {
 impl WaitCause {
     /// Returns the state that the route reports during the wait.
     pub(super) fn route_state(self) -> RouteState {
-        if self == Self::ConnectionLost {
+        if matches!(self, Self::ConnectionLost | Self::Suspect) {
             RouteState::Retrying
         } else {
             RouteState::Blocked
@@ -127,7 +132,7 @@ impl WaitCause {
 
     /// Returns the cause under which a retry is counted.
     pub(super) fn retry_cause(self) -> RetryCause {
-        if self == Self::ConnectionLost {
+        if matches!(self, Self::ConnectionLost | Self::Suspect) {
             RetryCause::Disconnected
         } else {
             RetryCause::Refused
@@ -179,6 +184,7 @@ impl KeyState {
                 wait.first_serial = previous.first_serial;
                 wait.blocks_others = previous.blocks_others;
                 wait.unloaded = previous.unloaded;
+                wait.probes = wait.probes.map(|new| previous.probes.unwrap_or(new));
                 wait.recovery_end = wait.recovery_end.or(previous.recovery_end);
             }
             Self::Recovering { until } => wait.recovery_end = wait.recovery_end.or(Some(*until)),

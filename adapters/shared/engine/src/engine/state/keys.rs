@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::entry::Rank;
 use super::evidence::{Evidence, KeyEvidence};
-use super::key_state::{KeyState, Wait};
+use super::key_state::{KeyState, Wait, WaitCause};
 use super::memory::Entries;
 use super::order::Overtaking;
 use super::retry_budget::RetryBudget;
@@ -169,6 +169,24 @@ impl Keys {
         }
     }
 
+    /// Returns whether the message `seq` is the probe for a suspect of its key.
+    pub(super) fn is_probe_for_suspect(&self, id: u64, seq: u64) -> bool {
+        self.table.get(&id).is_some_and(|key| {
+            key.has_suspect() && key.first_seq().is_some_and(|first| first < seq)
+        })
+    }
+
+    /// Lets [`shorten_waits`](RouteCore::shorten_waits) end the waits of suspects too.
+    pub(super) fn release_suspects(&mut self) {
+        for key in self.table.values_mut().filter(|key| key.has_suspect()) {
+            if let Some(wait) = key.state.wait_mut() {
+                wait.cause = WaitCause::ConnectionLost;
+                wait.probe = None;
+                wait.probes = None;
+            }
+        }
+    }
+
     /// Returns the interval between two ticks as a multiple of [`TICK`](super::timers::TICK).
     pub(super) fn tick_factor(&self, keys_per_tick: usize) -> u32 {
         1 + (self.table.len() / keys_per_tick).min(4) as u32
@@ -238,6 +256,11 @@ impl Key {
         }
     }
 
+    pub(super) fn has_suspect(&self) -> bool {
+        self.wait()
+            .is_some_and(|wait| wait.cause == WaitCause::Suspect)
+    }
+
     pub(super) fn blocks_others(&self) -> bool {
         self.wait().is_some_and(|wait| wait.blocks_others)
     }
@@ -273,9 +296,33 @@ impl Key {
         }
         if let Some(mut evidence) = self.evidence.take_if(|key| route.is_probe_due(key, now)) {
             let after = |seq| self.seq_after(seq, skipped);
-            let probe = evidence.next_probe(failed, self.last_seq(skipped), after);
+            let probe = evidence
+                .probes
+                .next_after(failed, self.last_seq(skipped), after);
             self.set_probe(probe);
             self.evidence = Some(evidence);
+        }
+    }
+
+    /// Keeps a probe ready for as long as a suspect waits, if the key has a later message.
+    fn probe_for_suspect(&mut self, skipped: &VecDeque<u64>, now: Instant) {
+        let Some((wait, first)) = self.wait().zip(self.first_seq()) else {
+            return;
+        };
+        let Some(mut probes) = wait.probes else {
+            return;
+        };
+        let probe = match wait.probe {
+            _ if wait.until <= now => None,
+            Some(chosen) => Some(chosen),
+            None => {
+                let after = |seq| self.seq_after(seq, skipped);
+                probes.next_after(first, self.last_seq(skipped), after)
+            }
+        };
+        if let Some(wait) = self.state.wait_mut() {
+            wait.probe = probe;
+            wait.probes = Some(probes);
         }
     }
 
@@ -310,6 +357,7 @@ impl Key {
                 self.evidence = None;
                 self.state.clear_wait();
             }
+            self.probe_for_suspect(skipped, now);
         }
         self.state
             .advance(self.in_flight, self.overtaken.is_some(), now);
@@ -466,11 +514,13 @@ impl RouteCore {
         (key.map_or(0, |key| key.queue.len()) + self.spool.skipped(key_id).len()) as u64
     }
 
-    /// Ends the backoff of every key at most `delay` after its last failure.
+    /// Ends the backoff of every key at most `delay` after its last failure. A suspect keeps its own,
+    /// because the connection that it has ended opens again at once.
     pub(crate) fn shorten_waits(&mut self, delay: Duration, now: Instant) {
         let keys: Vec<u64> = self.keys.table.keys().copied().collect();
         for key in keys {
             if let Some(key) = self.keys.table.get_mut(&key)
+                && !key.has_suspect()
                 && let Some(wait) = key.state.wait_mut()
             {
                 wait.until = wait.until.min(wait.failed_at + delay);

@@ -188,9 +188,9 @@ impl RouteCore {
         if entry.is_request() || !self.keys.table.contains_key(&entry.key) {
             return self.finish(index, outcome, now);
         }
-        let may_resend = (self.sink.has_ordered_destination(&self.settings)
-            || self.settings.ordering != Ordering::None)
-            && entry.may_be_resent();
+        let is_ordered = self.sink.has_ordered_destination(&self.settings)
+            || self.settings.ordering != Ordering::None;
+        let may_be_resent = entry.may_be_resent();
         let key_id = entry.key;
         let seq = entry.seq;
         // A pipelined destination that answered a later message first has passed over this one.
@@ -221,6 +221,8 @@ impl RouteCore {
         // has failed.
         let first = key.queue.front().map(|(_, first)| &self.entries[first]);
         let is_evidence = first.is_some_and(|first| first.failures == Failures::Uncertain);
+        // The route has sent this message ahead of a suspect on purpose, at any destination.
+        let may_resend = may_be_resent && (is_ordered || first.is_some_and(Entry::is_suspect));
         let has_overtaken = key.first_seq().is_some_and(|first| first < seq);
         if has_overtaken && (may_resend || is_evidence || overtaken.is_some()) {
             key.overtaken = Some(Overtaking { seq, at: now });

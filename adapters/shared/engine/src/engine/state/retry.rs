@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::controls::Shutdown;
 use super::entry::RowPurpose;
-use super::evidence::{Fault, OtherKeys, SUSPECT_AFTER, UncertainFailure};
+use super::evidence::{Fault, LossVerdict, OtherKeys, Probes, SUSPECT_AFTER, UncertainFailure};
 use super::failures::Step;
 use super::history::Failures;
 use super::key_state::{KeyState, Wait, WaitCause};
@@ -20,6 +20,8 @@ use crate::message::outcome::{DropCause, Outcome, Reason, Refusal};
 
 /// How long a key sends one message at a time after its destination was full.
 const RECOVERY_PERIOD: Duration = Duration::from_secs(5);
+/// The longest wait of a suspect while no other message succeeds.
+const MAX_SUSPECT_BACKOFF: Duration = Duration::from_secs(600);
 
 impl Entry {
     /// Returns whether the message is suspected of ending connections.
@@ -72,6 +74,14 @@ impl RouteCore {
                 outcome => outcome,
             };
             return self.finish_with_reason(index, outcome, Some(&reason), now);
+        }
+        let is_trial = (was_alone && class == OutcomeClass::Indeterminate)
+            || self.keys.is_probe_for_suspect(entry.key, entry.seq);
+        if is_trial {
+            // While every message ends the connection, the route backs off as in any outage.
+            let failures = self.evidence.record_failed_trial();
+            let delay = backoff_delay(self.settings.backoff, failures, entry.key);
+            self.throttle.pause_until(now + delay);
         }
         match class {
             OutcomeClass::NoSubscriber => self.handle_no_subscriber(index, outcome, reason, now),
@@ -151,9 +161,23 @@ impl RouteCore {
         let entry = &mut self.entries[index];
         entry.connection_losses += 1;
         let losses = entry.connection_losses;
+        // As at a queue, an operator who has lowered `max_attempts` wants no evidence.
         let max_attempts = self.settings.max_attempts;
-        if !self.evidence.record_loss(losses, was_alone, max_attempts) {
-            return self.retry(index, Some((WaitCause::ConnectionLost, reason)), now);
+        let is_exhausted =
+            was_alone && losses >= max_attempts && max_attempts < RouteSettings::MAX_ATTEMPTS;
+        let wait = match self.evidence.record_loss(losses, was_alone) {
+            _ if is_exhausted => None,
+            LossVerdict::Resend => Some(WaitCause::ConnectionLost),
+            LossVerdict::NeedsEvidence => Some(WaitCause::Suspect),
+            LossVerdict::Poison => None,
+        };
+        if let Some(cause) = wait {
+            return self.retry(index, Some((cause, reason)), now);
+        }
+        // The wait was this message's, unless it was the probe for another.
+        let Entry { key, seq, .. } = self.entries[index];
+        if !self.keys.is_probe_for_suspect(key, seq) {
+            self.keys.end_backoff(key);
         }
         let cause = DropCause::AttemptsExhausted;
         let reason =
@@ -236,6 +260,7 @@ impl RouteCore {
         let key_id = entry.key;
         let seq = entry.seq;
         let losses = entry.connection_losses;
+        let is_probe = self.keys.is_probe_for_suspect(key_id, seq);
         let other_keys_delivering = self.keys.are_others_delivering();
         let others_had_consumers = self.sink.has_consumers.unwrap_or(other_keys_delivering);
         let key = self.keys.get_or_add(key_id, &self.entries, &self.window);
@@ -253,7 +278,7 @@ impl RouteCore {
         };
         // A single connection loss is no evidence against the destination, so it causes no backoff.
         let is_first_loss = cause == WaitCause::ConnectionLost && losses <= 1;
-        if starts_wait && !is_first_loss {
+        if starts_wait && !is_first_loss && !is_probe {
             self.start_backoff(index, cause, reason, others_had_consumers, now);
         }
     }
@@ -279,7 +304,13 @@ impl RouteCore {
         let key = self.keys.get_or_add(key_id, &self.entries, &self.window);
         let failures = key.wait().map_or(0, |wait| wait.failures);
         let is_error_answer = matches!(cause, WaitCause::Unavailable | WaitCause::Uncertain);
-        let delay = if self.settings.has_poll_backoff && is_tick && is_error_answer {
+        // A route that stops at an undeliverable message must never pass one.
+        let sends_probes =
+            cause == WaitCause::Suspect && self.settings.dead_letter != DeadLetterTarget::Stop;
+        let delay = if sends_probes {
+            let range = (self.settings.backoff.0, MAX_SUSPECT_BACKOFF);
+            backoff_delay(range, entry.connection_losses, key_id)
+        } else if self.settings.has_poll_backoff && is_tick && is_error_answer {
             poll_backoff(failures)
         } else {
             backoff_delay(self.settings.backoff, failures, key_id)
@@ -300,6 +331,7 @@ impl RouteCore {
             recovery_end: may_be_full.then(|| until + RECOVERY_PERIOD),
             others_had_consumers,
             probe: None,
+            probes: sends_probes.then(Probes::default),
             blocks_others: false,
             unloaded: None,
         };

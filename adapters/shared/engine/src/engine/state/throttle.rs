@@ -1,4 +1,4 @@
-//! Applies the rate limit of a route.
+//! Applies the rate limit of a route, and its backoff while every message ends the connection.
 
 use tokio::time::Instant;
 
@@ -25,14 +25,18 @@ impl Throttle {
         self.permit.filter(|at| *at > now)
     }
 
+    /// Gives no permit before `at`.
+    pub(super) fn pause_until(&mut self, at: Instant) {
+        self.permit = self.permit.max(Some(at));
+    }
+
     /// Takes the permit for one message. If it is not valid yet, keeps the reservation and returns
     /// `false`.
     pub(super) fn try_acquire(&mut self, now: Instant) -> bool {
-        let Some(limiter) = &mut self.limiter else {
-            return true;
-        };
-        let valid_at = *self.permit.get_or_insert_with(|| limiter.reserve(now));
-        if valid_at > now {
+        if self.permit.is_none() {
+            self.permit = self.limiter.as_mut().map(|limiter| limiter.reserve(now));
+        }
+        if self.wait_until(now).is_some() {
             return false;
         }
         self.permit = None;

@@ -13,6 +13,7 @@ mod promises;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use self::promises::POISON_LOSSES;
 pub(super) use self::promises::{Promise, Violation};
 use super::history::{
     Answer, CopyNo, Deployment, DestinationEvent, Event, KEYS, MessageNo, OperatorEvent, SENDERS,
@@ -69,6 +70,10 @@ struct CopyFacts {
     is_at_fault: bool,
     uncertain_failures: u32,
     connection_losses: u32,
+    /// The value of [`Checker::confirmations`] at its latest connection loss.
+    confirmations_at_loss: u64,
+    /// Whether another copy was confirmed between its last two connection losses.
+    has_lost_again: bool,
     was_confirmed: bool,
     /// Whether its latest attempt was in flight during a shutdown.
     was_in_flight_at_shutdown: bool,
@@ -126,6 +131,7 @@ pub(super) struct Checker {
     in_flight: BTreeSet<CopyNo>,
     is_cancelled: bool,
     at_most_once_copies: u64,
+    confirmations: u64,
     disconnected_at: Option<Duration>,
     store_failed_at: Option<Duration>,
     /// When a message was last confirmed, or an outage last stopped the source.
@@ -360,7 +366,16 @@ impl Checker {
         match answer {
             Answer::Confirmed => return self.record_confirmation(copy),
             Answer::Rejected | Answer::Denied => return,
-            Answer::ConnectionLost => return facts.connection_losses += 1,
+            Answer::ConnectionLost => {
+                facts.connection_losses += 1;
+                facts.has_lost_again = facts.confirmations_at_loss < self.confirmations;
+                facts.confirmations_at_loss = self.confirmations;
+                if facts.connection_losses >= POISON_LOSSES {
+                    key.undecided.insert(copy);
+                    facts.is_at_fault = true;
+                }
+                return;
+            }
             Answer::Full => {}
             Answer::NoSubscriber => key.lacked_subscriber = true,
             Answer::Uncertain => {
@@ -377,6 +392,7 @@ impl Checker {
 
     fn record_confirmation(&mut self, copy: CopyNo) {
         self.stalled_since = self.now;
+        self.confirmations += 1;
         self.process.has_stopped_source = false;
         let facts = &mut self.copies[copy];
         facts.was_confirmed = true;

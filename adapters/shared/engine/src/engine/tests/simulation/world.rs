@@ -64,7 +64,7 @@ struct Message {
     may_expire: bool,
     /// Whether it has arrived or is a dead letter.
     is_done: bool,
-    /// Whether the destination refuses it without a reason, and it is not a dead letter yet.
+    /// Whether the destination refuses it without a reason or closes at it, and it is not a dead letter yet.
     needs_evidence: bool,
 }
 

@@ -8,7 +8,7 @@ use crate::engine::tests::simulation::history::{
     Answer, CopyNo, DestinationEvent, Event, OperatorEvent, Settlement, SourceEvent, StorageEvent,
 };
 
-const POISON_LOSSES: u32 = 4;
+pub(super) const POISON_LOSSES: u32 = 4;
 const KEY_FAULT_AFTER: Duration = Duration::from_secs(10 * 60);
 const STOP_WHEN_DISCONNECTED_FOR: Duration = Duration::from_secs(10);
 const STOP_WHEN_STALLED_FOR: Duration = Duration::from_secs(15 * 60);
@@ -160,7 +160,7 @@ impl Checker {
             }
             (DropCause::NotAuthorized, Some(Answer::Denied)) => true,
             (DropCause::AttemptsExhausted, Some(Answer::ConnectionLost)) => {
-                facts.connection_losses >= POISON_LOSSES
+                facts.connection_losses >= POISON_LOSSES && facts.has_lost_again
             }
             (DropCause::Expired, _) => {
                 let has_passed = |timeout| facts.offered_at + timeout <= self.connected_time;

@@ -111,6 +111,7 @@ impl World {
             let answer = self.answer_to(copy);
             if answer == Answer::ConnectionLost {
                 is_poisoned = true;
+                self.messages[self.copies[copy]].needs_evidence = true;
                 break;
             }
             if answer == Answer::Confirmed {
