@@ -323,6 +323,7 @@ impl RouteDraft {
 
     /// Returns how the route uses its spool. `overflow = "spill"` only adds to the default.
     pub(super) fn spool_plan(&self, ack_on: AckOn) -> SpoolPlan {
+        let origin = &self.source.origin;
         if self.spills() {
             let when = if self.is_acked_by_store(ack_on) {
                 Spooling::Always
@@ -331,21 +332,32 @@ impl RouteDraft {
             };
             SpoolPlan {
                 when,
-                while_stopped: self.source.origin.flow.needs_prompt_acks(),
+                while_stopped: origin.flow.needs_prompt_acks() || origin.keeps_no_backlog,
                 ..SpoolPlan::SPILL
             }
         } else if self.spools_by_default() {
             SpoolPlan::DEFAULT
+        } else if origin.keeps_no_backlog
+            && self.has_default_spool()
+            && self.may_acknowledge_from_spool()
+        {
+            SpoolPlan::IN_OUTAGE
         } else {
             SpoolPlan::TO_UNBLOCK
         }
     }
 
-    /// Returns whether the route spools late messages although the file has no `overflow`.
-    fn spools_by_default(&self) -> bool {
+    /// Returns whether the route may spool messages although the file has no `overflow`.
+    fn has_default_spool(&self) -> bool {
         // A receipt is enough. The route is then at-most-once, but an outage need not cost messages.
-        let suits_sink =
-            self.sink.handover.confirms >= Level::Receipt && self.spool_obstacle().is_none();
+        self.sink.handover.confirms >= Level::Receipt
+            && self.spool_obstacle().is_none()
+            && self.store_is_durable
+            && self.options.overflow.is_none()
+    }
+
+    /// Returns whether it does so with every late message.
+    fn spools_by_default(&self) -> bool {
         let origin = &self.source.origin;
         let is_needed = if origin.acks.is_yes() && !self.may_acknowledge_from_spool() {
             false
@@ -354,11 +366,12 @@ impl RouteDraft {
         } else {
             !origin.can_all_wait()
         };
-        // A reply must not cost another call.
-        (is_needed || self.carries_replies())
-            && suits_sink
-            && self.store_is_durable
-            && self.options.overflow.is_none()
+        // A reply must not cost another call, and a dead letter must not stop the route that it is from.
+        let is_carrier = matches!(
+            self.own_source,
+            Some(OwnSource::Replies(_) | OwnSource::DeadLetters(_))
+        );
+        (is_needed || is_carrier) && self.has_default_spool()
     }
 
     /// Returns whether the route reads a path, and may spool when it would hold up others there. A route

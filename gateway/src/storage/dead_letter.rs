@@ -11,9 +11,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weida_engine::StoreError;
 use weida_engine::engine::{DeadLetter, StoreUnavailable};
 use weida_engine::store::{Batch, StoreClock};
+use weida_engine::{Counters, StoreError};
 
 use self::index::ROW_OVERHEAD_BYTES;
 pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage, IndexLimits};
@@ -142,6 +142,26 @@ impl DeadLetterQueue {
             bounds.max_bytes = room;
         }
         bounds
+    }
+
+    /// Returns limits that let the queue grow no further, if it is full together with the dead letters
+    /// that wait for the destination of `dead_letter.to`, in the route with these counters.
+    pub(crate) fn bounds_if_full(
+        &self,
+        bounds: DeadLetterBounds,
+        carrier: &Counters,
+    ) -> Option<DeadLetterBounds> {
+        let (messages, bytes) = self.counted_size();
+        let limits = self.bounds_by_room(bounds);
+        let total_messages = messages as u64 + carrier.queued;
+        let total_bytes = bytes + carrier.queued_bytes + carrier.queued * ROW_OVERHEAD_BYTES;
+        let is_full =
+            total_messages >= limits.max_messages as u64 || total_bytes >= limits.max_bytes;
+        (is_full && carrier.spooled > 0).then_some(DeadLetterBounds {
+            max_messages: messages.clamp(1, limits.max_messages.max(1)),
+            has_default_messages: false,
+            ..bounds
+        })
     }
 
     /// Raises the default limits for the overflow of queues to what the other dead letters leave of

@@ -177,15 +177,18 @@ impl RouteStore for RouteStorage {
         dead_letter.envelope = Arc::new(original);
         Box::pin(async move {
             let settings = self.settings.load_full();
-            if let Some(route) = &settings.forward
-                && self.forward(route, &dead_letter).await
-            {
-                return Ok(());
+            let mut bounds = settings.bounds;
+            if let Some(route) = &settings.forward {
+                // The spool of that route counts as dead letters. Beyond their limits, `on_full` applies.
+                let carrier = route.engine().counters();
+                match self.dead_letters.bounds_if_full(bounds, &carrier) {
+                    Some(full) => bounds = full,
+                    None if self.forward(route, &dead_letter).await => return Ok(()),
+                    None => {}
+                }
             }
             let row = dead_letter.row.map(|seq| self.spool.key(seq));
-            self.dead_letters
-                .push(&dead_letter, row, &settings.bounds)
-                .await
+            self.dead_letters.push(&dead_letter, row, &bounds).await
         })
     }
 

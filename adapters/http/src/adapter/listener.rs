@@ -116,6 +116,7 @@ impl Adapter for HttpListener {
         let mut caps = SourceCaps::new(&TOPICS);
         caps.topics.filters = source.topic.to_vec();
         caps.origin.can_retain_undeliverable = false;
+        caps.origin.keeps_no_backlog = true;
         caps.origin.senders.has_user_names = methods.any(|method| *method != AuthMethod::Anonymous);
         caps.origin.senders.http = Some(HttpRequests {
             kept_credentials: source.keep_headers.clone(),

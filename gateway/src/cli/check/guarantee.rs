@@ -91,7 +91,7 @@ fn through_path(
 }
 
 fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
-    let carries_replies = spec.replies_of().is_some();
+    let is_carrier = spec.replies_of().is_some() || spec.carries_dead_letters();
     let settings = &spec.settings;
     if spec.route.is_request {
         return "requests fail after their timeout".to_owned();
@@ -121,6 +121,9 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
         let size = approximate_size(spool_capacity(store));
         format!("messages wait in the spool {place} (up to {size} for all routes)")
     };
+    if settings.spool.when == Spooling::InOutage {
+        return spool();
+    }
     let may_spool = settings.spool.takes_late();
     if let Some(note) = spec.source.texts.outage_note
         && !may_spool
@@ -132,9 +135,7 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
     let holds_up_writers = spec.source.origin.acks.is_yes() || settings.spools_only_copies;
     let then = match settings.overflow {
         Overflow::Spill => return spool(),
-        Overflow::Block
-            if may_spool && (settings.plan.keeps_unacknowledged() || carries_replies) =>
-        {
+        Overflow::Block if may_spool && (settings.plan.keeps_unacknowledged() || is_carrier) => {
             return spool();
         }
         Overflow::Block if settings.spool.takes_late() => {

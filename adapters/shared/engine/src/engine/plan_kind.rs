@@ -74,6 +74,12 @@ impl PlanKind {
                     SpoolPlan::DEFAULT,
                     Overflow::Block,
                 ),
+                (
+                    plan(Keeps::Acknowledged),
+                    SpoolPlan::IN_OUTAGE,
+                    Overflow::Block,
+                ),
+                (plan(Keeps::All), SpoolPlan::IN_OUTAGE, Overflow::Block),
                 (plan(Keeps::All), SpoolPlan::DEFAULT, Overflow::Block),
                 (plan(Keeps::All), SpoolPlan::SPILL, Overflow::Spill),
                 (plan(Keeps::All), spill_from_queue, Overflow::Spill),
@@ -84,6 +90,7 @@ impl PlanKind {
             (Patience::Brief, SpoolPlan::DEFAULT),
             (Patience::WhileMoving, SpoolPlan::DEFAULT),
             (Patience::Unlimited, SpoolPlan::TO_UNBLOCK),
+            (Patience::Unlimited, SpoolPlan::IN_OUTAGE),
         ] {
             let plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(patience));
             bases.push((plan, spool, Overflow::Block));

@@ -256,6 +256,8 @@ pub enum Lifetime {
 pub enum Spooling {
     /// Only if it would otherwise hold up other keys or routes, or be lost in a shutdown.
     ToUnblock,
+    /// Also while the destination is down or takes nothing. A slow one slows the source.
+    InOutage,
     /// Also if it is not delivered promptly.
     WhenLate,
     /// Before its source is acknowledged.
@@ -290,7 +292,13 @@ impl SpoolPlan {
         ..Self::TO_UNBLOCK
     };
 
-    /// The plan for `overflow = "spill"` at such a source.
+    /// The default for a source that can be slowed, but keeps no backlog.
+    pub const IN_OUTAGE: Self = Self {
+        when: Spooling::InOutage,
+        ..Self::DEFAULT
+    };
+
+    /// The plan for `overflow = "spill"` at such sources.
     pub const SPILL: Self = Self {
         spills: true,
         ..Self::DEFAULT
@@ -299,7 +307,7 @@ impl SpoolPlan {
     /// Returns whether messages that are not delivered promptly are spooled.
     #[must_use]
     pub const fn takes_late(self) -> bool {
-        !matches!(self.when, Spooling::ToUnblock)
+        matches!(self.when, Spooling::WhenLate | Spooling::Always)
     }
 
     /// Returns whether late messages are spooled, but one with this guarantee only to keep its key in

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_engine::adapter::RouteSpec;
-use weida_engine::engine::{DeadLetterTarget, Overflow, Progress, WhenSlow};
+use weida_engine::engine::{DeadLetterTarget, Overflow, Progress, Spooling, WhenSlow};
 use weida_engine::{
     Ack, AckTag, DropCause, Envelope, Outcome, Patience, Resent, ResyncRequests, Topic,
 };
@@ -154,9 +154,11 @@ impl Feed {
         let cannot_wait = self
             .keeps_while_room
             .is_some_and(|patience| patience != Patience::Unlimited);
+        let spool = self.reader.route.settings().spool;
         if writer.source.origin.flow.needs_prompt_acks()
             || cannot_wait
-            || self.reader.route.settings().spool.spills
+            || spool.spills
+            || spool.when == Spooling::InOutage
         {
             WhenSlow::AsPlanned
         } else {

@@ -87,6 +87,7 @@ pub(super) fn source_caps<R: SocketRole>(
         caps.origin.buffer = (bytes / SUB_BUFFER_BYTES_PER_MESSAGE, bytes);
     } else {
         caps.origin.flow = Flow::Queue;
+        caps.origin.keeps_no_backlog = true;
     }
     caps.origin.senders.has_user_names = options.plain && R::KIND == RoleKind::Listener;
     caps.origin.unbounded_peer_latency = true;

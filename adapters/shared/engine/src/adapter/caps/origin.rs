@@ -19,6 +19,8 @@ pub struct Origin {
     pub flow: Flow,
     /// Whether one of several merged sources cannot wait, although `flow` says so for the others.
     pub has_impatient_part: bool,
+    /// Whether the senders wait for a slow route, but cannot keep a backlog through an outage.
+    pub keeps_no_backlog: bool,
     /// Whether every message has the time at which the source [stored](crate::Envelope::set_storage_time)
     /// it, so that it can wait there without escaping a `timeout`.
     pub has_storage_times: bool,
@@ -109,6 +111,7 @@ impl Origin {
         acks: Acks::Redelivers,
         flow: Flow::Waits,
         has_impatient_part: false,
+        keeps_no_backlog: false,
         has_storage_times: false,
         acks_in_order: false,
         can_retain_undeliverable: true,
@@ -146,6 +149,8 @@ impl Origin {
                 _ => Flow::Waits,
             },
             has_impatient_part,
+            // Beside a queue, whose backlog stays where it is, such a writer spools by itself.
+            keeps_no_backlog: self.keeps_no_backlog && other.keeps_no_backlog,
             has_storage_times: self.has_storage_times && other.has_storage_times,
             acks_in_order: self.acks_in_order || other.acks_in_order,
             can_retain_undeliverable: self.can_retain_undeliverable

@@ -374,6 +374,7 @@ impl AdmissionCheck<'_> {
             rows: on_disk + self.spool.arriving().0 as u64,
             is_drained: self.spool.is_drained(),
             has_shared_row: on_disk > 0 && self.backlog.has_shared_row(),
+            is_route_stopped: self.is_stopped,
         };
         self.policy
             .must_not_wait(self.options.when_slow, would_be_lost, spool)

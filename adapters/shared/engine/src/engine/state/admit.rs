@@ -373,7 +373,10 @@ impl RouteCore {
             }
             (Admission::Spill(reason), None) => {
                 // A source that would rather wait gets one row for every second delivery.
-                if !self.sources.options(id).when_slow.follows_plan() {
+                if !self
+                    .spool_policy
+                    .plans_to_spool(self.sources.options(id).when_slow)
+                {
                     self.backlog.use_shared_row();
                 }
                 let kept_as = self.entries[index].envelope.terms.kept_as;

@@ -7,9 +7,9 @@ use tokio::time::Instant;
 
 use super::sources::{Source, Sources};
 use super::spool_policy::SPOOL_AFTER;
-use super::{RouteCore, SinkState};
+use super::{Progress, RouteCore, SinkState};
 use crate::engine::ConnectionState;
-use crate::engine::settings::{Overflow, RouteSettings};
+use crate::engine::settings::{RouteSettings, Spooling};
 
 /// How long the destination may be disconnected before the route suspends its sources.
 const SUSPEND_AFTER: Duration = Duration::from_secs(10);
@@ -86,11 +86,11 @@ impl Outage {
 
 impl RouteSettings {
     /// Returns whether the route keeps consuming while its destination is disconnected.
-    pub(super) const fn consumes_during_outage(&self, is_store_failing: bool) -> bool {
-        if self.spool.takes_late() {
+    pub(super) fn consumes_during_outage(&self, is_store_failing: bool) -> bool {
+        if self.spool.when != Spooling::ToUnblock {
             return !is_store_failing;
         }
-        self.drains_source || matches!(self.overflow, Overflow::DropNewest | Overflow::DropOldest)
+        self.drains_source || self.overflow.drops()
     }
 }
 
@@ -103,14 +103,16 @@ impl RouteCore {
         self.change_connection(|core| core.controls.hold = reason, now);
     }
 
-    /// Returns whether the destination is down, and the route spools all that its source offers so
-    /// that its `timeout` [covers the wait](RouteSettings::drains_source).
+    /// Returns whether the route spools all that its source offers, because the destination is out. The
+    /// source either keeps no backlog, or would [hide the wait](RouteSettings::drains_source) from the
+    /// route's `timeout`.
     pub(super) fn is_draining_source(&self, now: Instant) -> bool {
-        self.settings.drains_source
-            && self.settings.can_spool
-            && self.outage.has_been_down_for(SPOOL_AFTER, now)
-            && !self.is_stopped()
-            && !self.calls.is_failing()
+        let is_out = if self.settings.spool.when == Spooling::InOutage {
+            self.progress(now) != Progress::Moving
+        } else {
+            self.settings.drains_source && self.outage.has_been_down_for(SPOOL_AFTER, now)
+        };
+        is_out && self.settings.can_spool && !self.is_stopped() && !self.calls.is_failing()
     }
 
     /// Applies a change after which the destination may count as connected, or no longer.

@@ -129,7 +129,7 @@ impl RouteCore {
         let entry = &mut self.entries[index];
         let plan = self.settings.spool;
         let mut purpose = entry.row.purpose().unwrap_or(RowPurpose::Delivery);
-        if plan.takes_late()
+        if plan.when != Spooling::ToUnblock
             && !plan.spills
             && !self.keys.table.get(&entry.key).is_some_and(Key::is_delayed)
         {

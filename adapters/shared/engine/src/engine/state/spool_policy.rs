@@ -105,6 +105,8 @@ pub(super) struct SpoolLevel {
     pub(super) is_drained: bool,
     /// Whether there is a backlog, and [a source that waits](WhenSlow::Wait) may add a row to it.
     pub(super) has_shared_row: bool,
+    /// Whether the route delivers none of them until an operator acts.
+    pub(super) is_route_stopped: bool,
 }
 
 /// One sample of how far the destination lags.
@@ -147,6 +149,10 @@ impl SpoolPolicy {
         spool: SpoolLevel,
     ) -> bool {
         let is_asked = match when_slow {
+            // Waiting for a whole backlog to be delivered would be another outage for the source.
+            WhenSlow::AsPlanned if self.plan.when == Spooling::InOutage => {
+                spool.is_route_stopped || spool.has_shared_row
+            }
             WhenSlow::AsPlanned => self.plan.while_stopped,
             WhenSlow::Spool => true,
             // Other sources can keep the spool from ever emptying, so this one cannot wait for
@@ -279,6 +285,7 @@ mod tests {
                 rows,
                 is_drained: rows == 0,
                 has_shared_row,
+                is_route_stopped: false,
             };
             policy.must_not_wait(when_slow, false, spool)
         };

@@ -241,3 +241,43 @@ async fn possible_duplicates_are_counted_after_waiting_on_disk() {
     assert_eq!(route.accept_all().await, [1, 2, 3]);
     assert_eq!(route.engine.counters().duplicates_possible, 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn source_without_a_backlog_is_spooled_in_an_outage_and_slowed_otherwise() {
+    type Outage = fn(&Route, bool);
+    let outages: [Outage; 3] = [
+        |route, is_out| route.set_stopped(is_out, true),
+        |route, is_out| route.set_stopped(is_out, false),
+        // The destination takes nothing.
+        |_, _| {},
+    ];
+    for set_outage in outages {
+        let mut route = Route::new(|settings| {
+            settings.spool = SpoolPlan::IN_OUTAGE;
+            settings.buffer_messages = 4;
+            settings.max_in_flight = 1;
+        });
+        route.send("a", 0..20);
+        for _ in 0..20 {
+            sleep(SECOND * 2).await;
+            route.complete_next(Outcome::Accepted).await;
+            assert_eq!((route.acks().await.len(), route.rows()), (1, 0));
+        }
+
+        set_outage(&route, true);
+        route.send("a", 20..120);
+        sleep(SECOND * 6).await;
+        assert_eq!((route.acks().await.len(), route.rows()), (100, 100));
+
+        // New messages neither wait for the whole backlog, nor make it grow.
+        set_outage(&route, false);
+        route.complete_next(Outcome::Accepted).await;
+        route.send("a", 120..220);
+        for _ in 0..19 {
+            route.complete_next(Outcome::Accepted).await;
+            sleep(SECOND / 10).await;
+        }
+        assert_eq!(route.acks().await.len(), 10);
+        assert_eq!(route.accept_all().await, Vec::from_iter(40..220));
+    }
+}

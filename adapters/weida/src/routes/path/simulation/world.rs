@@ -312,7 +312,7 @@ impl World {
             }
             DeliveryPlan::AtMostOnce
             | DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(Patience::None)) => vec![Live],
-            _ if kind.spool.while_stopped => vec![Mqtt],
+            _ if kind.spool.while_stopped && kind.spool.takes_late() => vec![Mqtt],
             plan if plan.keeps_all() && random.random_bool(0.5) => vec![Live],
             DeliveryPlan::AtLeastOnce(_) | DeliveryPlan::UntilSent(_) => vec![Queue],
         };
