@@ -427,6 +427,13 @@ impl Engine {
         self.lock().core.backlog().main_sender().map(str::to_owned)
     }
 
+    /// Returns the topic that has the most messages waiting, if they come faster than the destination
+    /// takes them one after another.
+    #[must_use]
+    pub fn busiest_topic(&self) -> Option<crate::Topic> {
+        self.lock().core.busiest_topic().cloned()
+    }
+
     /// Makes the route treat its destination as disconnected, or ends that for `None`. The route's
     /// status shows the `reason`.
     pub fn set_hold(&self, reason: Option<&'static str>) {

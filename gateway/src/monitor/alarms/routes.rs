@@ -58,9 +58,14 @@ pub(super) fn waits(route: &RouteHandle, started: Instant, now: Instant) -> Vec<
         let sender = route.engine().main_sender();
         let sender = sender.map(|sender| format!("; most of the backlog is from {sender}"));
         let sender = sender.unwrap_or_default();
+        let topic = route.engine().busiest_topic().map(|topic| {
+            let topic = Untrusted(topic.as_str());
+            format!("; the topic {topic:?} has more messages than can be sent one after another")
+        });
+        let topic = topic.unwrap_or_default();
         let cause = reason.unwrap_or(BEHIND);
         let cause =
-            cause.map_text(|text| format!("a message has waited for {age}: {text}{sender}"));
+            cause.map_text(|text| format!("a message has waited for {age}: {text}{sender}{topic}"));
         alarms.push(alarm(AlarmCode::MessagesWaiting, name, cause));
     }
     alarms

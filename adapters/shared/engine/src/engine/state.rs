@@ -48,7 +48,8 @@
 //!   messages: those that it has offered, and that the route has not admitted.
 //! - A new message *passes* the backlog if it is sent first, because no row has its key or its
 //!   sender. For a best-effort message, only the key counts.
-//! - A *skipped* row stays on disk while its key waits, and the spool's reader continues behind it.
+//! - A *skipped* row stays on disk while its key waits or is *busy*: it has more messages than it can
+//!   send one after another. The spool's reader continues behind it.
 //! - A *tick* is a run of the periodic checks in [`timers`]. A *timer's tick* is a message from a
 //!   route's timer source; see [`ticks`].
 //! - An *epoch* is the number of a configuration, and a *serial number* that of one delivery
@@ -138,7 +139,7 @@ use super::call_limit::KeyStanding;
 use super::counters::Counters;
 use super::dedup::DedupCache;
 use super::guarantee::KeepingReaders;
-use super::settings::{Ordering, RouteSettings, SpoolPlan, WhenSlow};
+use super::settings::{Ordering, RouteSettings, SpoolPlan, Spooling, WhenSlow};
 use super::store::SpoolContents;
 use super::{ConnectionState, Span};
 use crate::engine::ack::AckTag;
@@ -146,6 +147,7 @@ use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::route_id::RouteId;
 use crate::message::terms::{Guarantee, Terms};
+use crate::message::topic::Topic;
 
 /// Identifies a source within a route.
 pub(crate) type SourceId = usize;
@@ -256,6 +258,14 @@ impl SinkState {
         self.is_one_per_key
             || settings.orders_replies
             || settings.ordering != Ordering::None && (!self.preserves_order || stops)
+    }
+
+    /// Returns whether the spool passes a key with more messages than it can send, because the
+    /// destination keeps no order between keys.
+    fn passes_busy_keys(&self, settings: &RouteSettings) -> bool {
+        (self.is_one_per_key || settings.orders_replies)
+            && settings.ordering != Ordering::Total
+            && settings.spool.when != Spooling::ToUnblock
     }
 
     /// Returns whether the sink's messages go to one receiver, in order. The consumers of a
@@ -672,6 +682,14 @@ impl RouteCore {
     /// Returns the totals of the messages that are only on disk.
     pub(crate) const fn backlog(&self) -> &Backlog {
         &self.backlog
+    }
+
+    /// See [`Engine::busiest_topic`](super::Engine::busiest_topic).
+    pub(crate) fn busiest_topic(&self) -> Option<&Topic> {
+        let keys = self.keys.table.iter().filter(|(_, key)| key.is_busy());
+        let (_, key) = keys.max_by_key(|(id, _)| self.waiting(**id))?;
+        let (_, first) = key.queue.front()?;
+        Some(&self.entries[first].envelope.topic)
     }
 
     /// Returns whether the route has no message, in memory or on disk.

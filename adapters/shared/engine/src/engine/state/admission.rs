@@ -140,7 +140,7 @@ impl AdmissionCheck<'_> {
             || (would_wait && self.must_not_wait());
         // Ahead of unread rows, the message would overtake them. If it then got a row itself, the
         // reader would load it a second time.
-        let may_overflow = self.spool.is_drained();
+        let may_overflow = self.is_drained();
         self.spill_for(self.spool_reason(spools_late))
             .unwrap_or_else(|| self.queue_or_overflow(may_overflow))
     }
@@ -164,7 +164,8 @@ impl AdmissionCheck<'_> {
     /// Decides on a message that the route [keeps while it has room](crate::Keeps::WhileRoom). It
     /// waits as long as that costs nothing, and then goes to the spool.
     fn admit_while_room(&self, patience: Patience) -> Admission {
-        let is_running = self.is_connected && !self.is_stopped && self.key == KeyIsolation::None;
+        let key_waits = matches!(self.key, KeyIsolation::WithRoom | KeyIsolation::Full);
+        let is_running = self.is_connected && !self.is_stopped && !key_waits;
         // A sender that slows down is why the route is behind, and loses nothing by that.
         let is_late = patience != Patience::WhileMoving && self.policy.is_behind(self.now);
         let is_prompt = is_running && !is_late;
@@ -175,7 +176,8 @@ impl AdmissionCheck<'_> {
         if is_prompt && !self.sources.has_reliable_pending() && self.may_wait(patience, has_room) {
             // Another writer of the path may have no patience at all.
             let is_from_path = self.message.envelope.terms.from_writer.is_some();
-            let others_may_go_on = self.exceeds_share || is_from_path;
+            let others_may_go_on =
+                self.exceeds_share || is_from_path || self.key == KeyIsolation::Backlog;
             return if others_may_go_on {
                 Admission::NextSource
             } else {
@@ -199,7 +201,7 @@ impl AdmissionCheck<'_> {
 
     /// Returns whether a source without acknowledgements can wait for a route that is delivering.
     fn may_wait(&self, patience: Patience, spool_has_room: bool) -> bool {
-        let waits_for_buffer = self.spool.is_drained();
+        let waits_for_buffer = self.is_drained();
         match patience {
             Patience::None => false,
             Patience::Brief => {
@@ -233,7 +235,8 @@ impl AdmissionCheck<'_> {
         let reason = self.spool_reason(false);
         let key = || key_of(&self.message.envelope, self.settings);
         // From memory, the message would overtake an older value of its topic.
-        if !self.spool.is_drained() && self.spool.may_have_key(key()) {
+        let has_unread_rows = !self.spool.is_drained() && self.spool.may_have_key(key());
+        if has_unread_rows || self.key == KeyIsolation::Backlog {
             return self.spill_if_room(reason.unwrap_or(SpoolReason::Late));
         }
         match self.spill_for(reason) {
@@ -305,7 +308,8 @@ impl AdmissionCheck<'_> {
         let is_replay = self.options.replay;
         let overflow = self.overflow();
         // The messages of other sources may still fit.
-        if self.exceeds_share && (is_replay || overflow == Overflow::Block) {
+        let others_may_fit = self.exceeds_share || self.key == KeyIsolation::Backlog;
+        if others_may_fit && (is_replay || overflow == Overflow::Block) {
             return Admission::NextSource;
         }
         if self.can_queue() {
@@ -372,7 +376,7 @@ impl AdmissionCheck<'_> {
         let on_disk = self.backlog.messages();
         let spool = SpoolLevel {
             rows: on_disk + self.spool.arriving().0 as u64,
-            is_drained: self.spool.is_drained(),
+            is_drained: self.is_drained(),
             has_shared_row: on_disk > 0 && self.backlog.has_shared_row(),
             is_route_stopped: self.is_stopped,
         };
@@ -388,7 +392,12 @@ impl AdmissionCheck<'_> {
 
     /// Returns whether memory can take the message without it overtaking a row.
     fn can_queue(&self) -> bool {
-        self.has_room() && !self.is_held_back() && self.spool.is_drained()
+        self.has_room() && !self.is_held_back() && self.is_drained()
+    }
+
+    /// Returns whether the spool has no row that the message would have to follow.
+    fn is_drained(&self) -> bool {
+        self.spool.is_drained() && self.key != KeyIsolation::Backlog
     }
 
     fn has_room(&self) -> bool {

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::engine::ack::AckAction;
 use crate::engine::counters::MessageKind;
+use crate::engine::settings::Spooling;
 use crate::message::envelope::{Envelope, SourceMode};
 use crate::message::outcome::{DropCause, Outcome};
 use crate::message::terms::{Keeps, Patience, Terms};
@@ -304,6 +305,11 @@ impl RouteCore {
             .get(&key_of(&message.envelope, &self.settings));
         match key.filter(|key| key.blocks_others() || key.first_skipped().is_some()) {
             None => KeyIsolation::None,
+            Some(key) if key.is_busy() => KeyIsolation::Backlog,
+            // Such a source is slowed again as soon as the outage is over.
+            Some(key) if key.wait().is_none() && self.settings.spool.when == Spooling::InOutage => {
+                KeyIsolation::Backlog
+            }
             Some(key) if self.head_of_line().may_spool(key) => KeyIsolation::WithRoom,
             Some(_) => KeyIsolation::Full,
         }

@@ -9,13 +9,22 @@ use super::buffer_shares::{Amount, SHARE_OF_FREE};
 use super::head_of_line::HeadOfLine;
 use super::history::Reordering;
 use super::key_state::{Attempts, WaitCause};
+use super::keys::REFILL_BELOW;
 use super::saturation::MIN_WINDOW;
 use super::spool::READ_ROWS;
 use super::spool_policy::SPOOL_AFTER;
-use super::{ENTRY_OVERHEAD, RouteCore, Row};
+use super::{ENTRY_OVERHEAD, Entry, RouteCore, Row};
 use crate::engine::settings::DeadLetterTarget;
 use crate::message::outcome::{DropCause, Outcome};
 use crate::message::terms::Guarantee;
+
+impl Entry {
+    /// Returns whether the row can stand for the message. It does not record that the message has
+    /// overtaken another.
+    fn may_be_unloaded(&self) -> bool {
+        self.row.is_written() && self.reordering == Reordering::None
+    }
+}
 
 impl RouteCore {
     pub(super) fn head_of_line(&self) -> HeadOfLine {
@@ -50,7 +59,7 @@ impl RouteCore {
             && self.sources.have_room()
     }
 
-    /// Drops the spooled messages of waiting keys from memory. Each key keeps its first message,
+    /// Drops the spooled messages of waiting and busy keys from memory. A waiting key keeps its first message,
     /// which is retried, unless those would take the room of the other keys. Then updates which
     /// senders have more than their share of the skipped rows.
     pub(super) fn unload_waiting(&mut self, now: Instant) {
@@ -59,6 +68,11 @@ impl RouteCore {
         let mut firsts = Vec::new();
         let mut waiting = Amount::default();
         for key in self.keys.table.values() {
+            if key.is_busy() {
+                // The key keeps what a refill would bring back at once.
+                let excess = key.queue.indices().skip(REFILL_BELOW + READ_ROWS);
+                unloaded.extend(excess.filter(|index| self.entries[*index].may_be_unloaded()));
+            }
             let Some(wait) = key.wait() else {
                 continue;
             };
@@ -73,11 +87,8 @@ impl RouteCore {
             }
             let can_unload = |index: &usize| {
                 let entry = &self.entries[*index];
-                // A row does not record that its message has overtaken another, and a probe is
-                // about to be sent.
-                entry.row.is_written()
-                    && entry.reordering == Reordering::None
-                    && wait.probe != Some(entry.seq)
+                // A probe is about to be sent.
+                entry.may_be_unloaded() && wait.probe != Some(entry.seq)
             };
             unloaded.extend(key.queue.indices().skip(1).filter(can_unload));
             // The evidence against a message needs it in memory.

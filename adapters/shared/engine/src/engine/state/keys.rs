@@ -22,7 +22,7 @@ use super::{Entry, RouteCore, Row, State};
 use crate::engine::call_limit::KeyStanding;
 
 /// A key with fewer messages than this in memory fetches more of its skipped rows.
-const REFILL_BELOW: usize = 64;
+pub(super) const REFILL_BELOW: usize = 64;
 
 /// Entry indices, sorted by sequence number.
 #[derive(Debug, Default)]
@@ -110,7 +110,9 @@ impl Keys {
     /// Returns whether further rows of this key stay on disk.
     pub(super) fn is_skipped(&self, key: u64) -> bool {
         self.table.get(&key).is_some_and(|key| {
-            key.first_skipped().is_some() || (key.wait().is_some() && !key.queue.is_empty())
+            key.first_skipped().is_some()
+                || key.is_busy()
+                || (key.wait().is_some() && !key.queue.is_empty())
         })
     }
 
@@ -228,6 +230,8 @@ pub(super) struct Key {
     pub(super) overtaken: Option<Overtaking>,
     /// Whether all of the key's messages in memory are in the spool or being written to it.
     pub(super) has_rows: bool,
+    /// Whether the route [passes busy keys](super::SinkState::passes_busy_keys), as of the last refresh.
+    may_be_passed: bool,
     /// This key's entries in the indexes of [`Keys`].
     runnable: Option<Rank>,
     untried: Option<Rank>,
@@ -265,9 +269,15 @@ impl Key {
         self.wait().is_some_and(|wait| wait.blocks_others)
     }
 
+    /// Returns whether the key does not wait, but has so many messages that other keys pass its rows.
+    pub(super) fn is_busy(&self) -> bool {
+        let has_backlog = self.queue.len() >= REFILL_BELOW || self.first_skipped.is_some();
+        self.may_be_passed && has_backlog && self.wait().is_none()
+    }
+
     /// Returns whether a delivery of this key has recently failed.
     pub(super) fn is_delayed(&self) -> bool {
-        self.state.deadline().is_some() || self.first_skipped.is_some()
+        self.state.deadline().is_some() || (self.first_skipped.is_some() && !self.is_busy())
     }
 
     /// Returns whether this key has failed at least twice in a row. After a single failure, as in a
@@ -364,7 +374,7 @@ impl Key {
     }
 
     /// Returns whether the key has to wait for its messages in flight.
-    const fn is_busy(&self, is_one_per_key: bool) -> bool {
+    const fn awaits_outcome(&self, is_one_per_key: bool) -> bool {
         self.in_flight > 0 && (is_one_per_key || !matches!(self.state, KeyState::Sending))
     }
 
@@ -429,8 +439,9 @@ impl RouteCore {
             return;
         };
         key.advance(self.spool.skipped(id), now);
-        let is_busy = key.is_busy(is_one_per_key);
-        let sendable = if is_busy || key.is_backing_off(now) {
+        key.may_be_passed = self.sink.passes_busy_keys(&self.settings);
+        let awaits_outcome = key.awaits_outcome(is_one_per_key);
+        let sendable = if awaits_outcome || key.is_backing_off(now) {
             None
         } else {
             key.first_in_memory().map(|index| &self.entries[index])
@@ -459,7 +470,7 @@ impl RouteCore {
         let retry_rows = &mut keys.needs_retry_row;
         reindex(retry_rows, id, &mut key.needs_retry_row, retry_row);
         reindex(&mut keys.timers, id, &mut key.timer, timer);
-        if !is_busy && timer.is_none() && key.first_seq().is_none() {
+        if !awaits_outcome && timer.is_none() && key.first_seq().is_none() {
             keys.table.remove(&id);
         }
     }

@@ -120,12 +120,13 @@ impl RouteCore {
         let entry = &self.entries[index];
         let has_sender = !self.settings.spool.lets_pass(entry.guarantee())
             || entry.envelope.is_kept_while_room();
+        let keeps_order_between_keys = !self.sink.passes_busy_keys(&self.settings);
         self.spool.arrive(Arrival {
             seq: entry.seq,
             index,
             size: entry.size,
             key,
-            sender: has_sender.then_some(entry.sender),
+            sender: (has_sender && keeps_order_between_keys).then_some(entry.sender),
         });
         self.request_row(index);
     }

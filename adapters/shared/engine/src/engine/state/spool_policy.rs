@@ -76,6 +76,8 @@ pub(super) enum KeyIsolation {
     WithRoom,
     /// They did, and have used up the [look-ahead](super::head_of_line::HeadOfLine).
     Full,
+    /// The key does not wait, but has skipped rows. For its messages, the spool is not drained.
+    Backlog,
 }
 
 /// A message in memory that has no row.

@@ -109,6 +109,8 @@ impl RouteCore {
         now: Instant,
     ) -> Snapshot<'a> {
         let can_skip = self.spool.has_room_for_keys() && self.spool.has_room_for_rows();
+        let is_stopped = self.spool.is_reader_stopped() || (!can_skip && self.is_full());
+        let waits = Waits::of(self.keys.table.values().filter_map(Key::wait));
         Snapshot {
             now,
             controls: &self.controls,
@@ -118,7 +120,7 @@ impl RouteCore {
                 (&self.sink.connection, self.outage.disconnected_at),
             ],
             oldest: self.oldest(),
-            waits: Waits::of(self.keys.table.values().filter_map(Key::wait)),
+            waits,
             sink_active_at: self.clock.active_at,
             unresponsive_after: self.settings.unresponsive_after,
             has_entries: !self.entries.is_empty(),
@@ -127,7 +129,7 @@ impl RouteCore {
             has_blocked_sources: self.sources.has_backlog(),
             are_dead_letters_full: self.dead_letters.is_store_full(),
             is_store_failing: self.calls.is_failing(),
-            has_too_many_waits: self.spool.is_reader_stopped() || (!can_skip && self.is_full()),
+            has_too_many_waits: is_stopped && waits.is_some(),
         }
     }
 }

@@ -331,3 +331,35 @@ async fn timeout_of_the_writers_binds_only_the_backlog_from_before_the_path() {
     assert_eq!(route.accept_all().await, [2]);
     assert_eq!(route.dead_letters(), [(1, DropCause::Expired)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn busy_key_is_passed_where_the_destination_keeps_no_order_between_keys() {
+    for restarts in [false, true] {
+        let settings = |settings: &mut RouteSettings| {
+            settings.spool = SpoolPlan::DEFAULT;
+            settings.buffer_messages = 200;
+            settings.max_in_flight = 4;
+        };
+        let mut route = Route::new(settings);
+        route.sink.limit_to_one_per_key();
+        route.send("busy", 0..240);
+        sleep(SECOND * 2).await;
+        route.send("quiet", [250]);
+        route.acks().await;
+        if restarts {
+            route = Route::with_store(Arc::clone(&route.store), settings);
+            route.sink.limit_to_one_per_key();
+        }
+        let mut arrived = Vec::new();
+        while !arrived.contains(&250) {
+            arrived.extend(route.complete_next(Outcome::Accepted).await);
+            sleep(SECOND / 10).await;
+        }
+        assert!(arrived.len() < 6, "{arrived:?}");
+        let busiest = route.engine.busiest_topic();
+        assert_eq!(busiest.as_ref().map(Topic::as_str), Some("busy"));
+        arrived.extend(route.accept_all().await);
+        arrived.retain(|number| *number != 250);
+        assert_eq!(arrived, Vec::from_iter(0..240));
+    }
+}
