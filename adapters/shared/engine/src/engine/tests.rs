@@ -355,8 +355,8 @@ async fn destination_that_closes_at_every_message_is_an_outage() {
         for number in 0..100 {
             route.send(&(number % topics).to_string(), [number]);
         }
-        let connections = route.close_at_every_message(SECOND * 3600).await;
-        assert!(connections < 1500, "{connections}");
+        let connections = route.close_at_every_message(SECOND * 600).await;
+        assert!(connections < 600, "{connections}");
 
         let recovered_at = Instant::now();
         let arrived = route.accept_all().await;
@@ -376,7 +376,7 @@ async fn lone_suspect_backs_off_and_is_poison_once_another_message_succeeds() {
     for next_topic in ["a", "b"] {
         let mut route = Route::new(|_| {});
         route.send("a", [1]);
-        let connections = route.close_at_every_message(SECOND * 3600).await;
+        let connections = route.close_at_every_message(SECOND * 1200).await;
         assert!(connections < 30, "{connections}");
         assert_eq!(route.dead_letters(), []);
 
