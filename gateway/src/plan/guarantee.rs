@@ -187,7 +187,7 @@ impl RouteDraft {
             || self.sink.handover.receiver == Receiver::SiteQueues;
         let is_requested = self.keeps_on_request();
         if self.keeps_by_default() && !(is_requested && has_own_rules) {
-            Keeps::WhileRoom(self.source.origin.flow.patience())
+            Keeps::WhileRoom(self.source.origin.flow.max_wait())
         } else if is_requested {
             Keeps::All
         } else {

@@ -86,7 +86,7 @@ impl<'a> OuterGuarantees<'a> {
 /// Returns the reason why `route` makes a way at-most-once, if it does.
 fn limit(route: &RouteConfig, reader_keeps: bool) -> Option<&'static str> {
     // Such a writer leaves it to the reader to keep what has arrived.
-    let is_passed_on = route.patience_at_readers.is_some() && reader_keeps;
+    let is_passed_on = route.max_wait_at_readers.is_some() && reader_keeps;
     let is_limited = route.route.delivery() == DeliveryClass::AtMostOnce && !is_passed_on;
     is_limited.then(|| route.delivery_limit.unwrap_or("as configured"))
 }

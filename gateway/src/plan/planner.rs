@@ -64,8 +64,8 @@ impl<'a> Planner<'a> {
             draft, templates, ..
         } = resolved;
         let options = &draft.options;
-        let patience = draft.source.origin.flow.patience();
-        let patience_at_readers = draft.one_way().lets_readers_keep().then_some(patience);
+        let max_wait = draft.source.origin.flow.max_wait();
+        let max_wait_at_readers = draft.one_way().lets_readers_keep().then_some(max_wait);
         let spec = RouteSpec {
             route: Route {
                 readers: self.readers_for_listener(resolved),
@@ -83,7 +83,7 @@ impl<'a> Planner<'a> {
             },
             checks_message_size: options.max_message_bytes.is_some(),
             spools_for_other_readers: draft.spools_for_other_readers(),
-            patience_at_readers,
+            max_wait_at_readers,
             allows_own_window: !draft.section.has("max_in_flight"),
             ordering_key: templates.ordering_key.clone(),
             headers: options.headers.clone(),

@@ -14,7 +14,7 @@ use weida_engine::store::{
     Write,
 };
 use weida_engine::{
-    BoxFuture, DropCause, Envelope, Keeps, Patience, Store, StoreError, Topic, WEIDA,
+    BoxFuture, DropCause, Envelope, Keeps, MaxWait, Store, StoreError, Topic, WEIDA,
 };
 
 use super::dead_letter::IndexLimits;
@@ -221,7 +221,7 @@ async fn read_of_the_spool_ends_at_its_bytes() {
 async fn reject(storage: &RouteStorage, topic: &str, reason: &'static str) -> bool {
     let mut envelope = message(topic, 100);
     if topic.starts_with("qos0") {
-        Arc::make_mut(&mut envelope).terms.kept_as = Keeps::WhileRoom(Patience::Brief);
+        Arc::make_mut(&mut envelope).terms.kept_as = Keeps::WhileRoom(MaxWait::Brief);
     }
     let letter = DeadLetter {
         envelope,

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use weida_engine::engine::{DeadLetterTarget, RouteSettings, SpoolPlan};
 use weida_engine::metrics::LossCause;
 use weida_engine::{
-    DeliveryPlan, DropCause, Envelope, Keeps, MemoryRouteTable, Outcome, Patience, SourceMode,
+    DeliveryPlan, DropCause, Envelope, Keeps, MaxWait, MemoryRouteTable, Outcome, SourceMode,
     Topic, WEIDA,
 };
 
@@ -220,7 +220,7 @@ async fn default_route_with_room_retries_or_dead_letters_for_every_cause() {
         for &cause in DropCause::ALL {
             let routes = MemoryRouteTable::new();
             let settings = RouteSettings {
-                plan: DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(Patience::Brief)),
+                plan: DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(MaxWait::Brief)),
                 spool: SpoolPlan::DEFAULT,
                 can_spool: true,
                 dead_letter: DeadLetterTarget::Store,

@@ -17,7 +17,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
-use weida_engine::engine::{CallLimit, KeyStanding, Ordering, RouteSettings, SendMode};
+use weida_engine::engine::{CallLimit, KeyHealth, Ordering, RouteSettings, SendMode};
 use weida_engine::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
 use weida_net::{
     BrokerUrl, Connector, Disconnect, DisconnectKind, ExpectedServer, OpenConnection, Retry,
@@ -191,7 +191,7 @@ impl RouteSink {
             while is_sending && requests.len() < max_requests {
                 let room = self.calls.lock().room(max_requests);
                 let may_send = |message: &Delivery| {
-                    room.of(message.standing) > 0 || route.expects_reply(&message.envelope)
+                    room.of(message.health) > 0 || route.expects_reply(&message.envelope)
                 };
                 match self.outbox.pop(may_send, now) {
                     NextRequest::Ready(batch) => {
@@ -205,7 +205,7 @@ impl RouteSink {
                 break;
             }
             let mut free_requests = max_requests - requests.len();
-            let mut lowest = KeyStanding::Silent;
+            let mut lowest = KeyHealth::Silent;
             if !is_sending {
                 free_requests = 0;
             } else if !route.is_request {
@@ -213,7 +213,7 @@ impl RouteSink {
                 lowest = room.lowest().unwrap_or(lowest);
                 free_requests = free_requests.min(room.of(lowest));
             }
-            self.handle.set_lowest_standing(lowest);
+            self.handle.set_lowest_health(lowest);
             let room = self.outbox.room(free_requests, lowest);
             tokio::select! {
                 biased;

@@ -48,7 +48,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::error;
 
 pub use self::ack::{Ack, AckAction, AckTag};
-pub use self::call_limit::{CallLimit, CallResult, CallRoom, KeyStanding, OpenCall, TimeoutCause};
+pub use self::call_limit::{CallLimit, CallResult, CallRoom, KeyHealth, OpenCall, TimeoutCause};
 pub use self::counters::{CauseCounts, Counters};
 pub use self::guarantee::{KeepingReaders, UnroutableBasis};
 #[cfg(feature = "test-util")]

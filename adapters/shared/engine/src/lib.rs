@@ -96,7 +96,7 @@ pub use message::remedy;
 pub use message::resync::{Resent, ResyncRequests};
 pub use message::route_id::RouteId;
 pub use message::session::SessionKey;
-pub use message::terms::{Guarantee, Keeps, Patience, Terms, WriterKeys};
+pub use message::terms::{Guarantee, Keeps, MaxWait, Terms, WriterKeys};
 pub use message::topic::Topic;
 pub use message::untrusted::Untrusted;
 pub use store::{CommitToken, MemoryStore, Store, StoreError};

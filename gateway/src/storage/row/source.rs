@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 use weida_engine::engine::{DeadLetterTarget, Ordering, Unroutable};
 use weida_engine::{
-    DeadLetterInfo, DropCause, Envelope, Guarantee, Keeps, Patience, SourceKind, SourceMode, Terms,
+    DeadLetterInfo, DropCause, Envelope, Guarantee, Keeps, MaxWait, SourceKind, SourceMode, Terms,
     WriterKeys,
 };
 
@@ -129,7 +129,7 @@ impl SourceRow {
         };
         if row.is_kept_while_room {
             // The store waits for as long as it takes.
-            envelope.terms.kept_as = Keeps::WhileRoom(Patience::Unlimited);
+            envelope.terms.kept_as = Keeps::WhileRoom(MaxWait::Unlimited);
         }
         if row.keeps_dead_letter {
             envelope.terms.dead_letter = DeadLetterTarget::Store;

@@ -2,7 +2,7 @@
 
 use weida_engine::adapter::DeadLetterOverflow as OnFull;
 use weida_engine::engine::{DeadLetterTarget, Overflow, SpoolPlan, Spooling, Unroutable};
-use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, Keeps, Patience};
+use weida_engine::{AckOn, DeliveryClass, DeliveryPlan, Keeps, MaxWait};
 use weida_gateway::config::{RouteConfig, summary};
 
 use crate::common::config::{codes, load_with};
@@ -221,15 +221,15 @@ fn message_without_an_acknowledgement_is_kept_unless_it_is_live_data() {
         "broker = 'nats', subject = 'b.{topic}'",
         "socket = 'push'",
     ];
-    for (from, patience) in [
-        (SUBJECT, Patience::None),
-        (MQTT, Patience::Brief),
-        (CLIENTS, Patience::WhileMoving),
-        ("socket = 'pull'", Patience::Unlimited),
+    for (from, max_wait) in [
+        (SUBJECT, MaxWait::None),
+        (MQTT, MaxWait::Brief),
+        (CLIENTS, MaxWait::WhileMoving),
+        ("socket = 'pull'", MaxWait::Unlimited),
     ] {
         for to in confirming {
             let settings = route(from, to, "").settings.clone();
-            let plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(patience));
+            let plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(max_wait));
             assert_eq!(settings.plan, plan, "{from} to {to}");
             assert_eq!(settings.overflow, Overflow::Block);
             assert_eq!(settings.dead_letter, DeadLetterTarget::Store);
@@ -237,7 +237,7 @@ fn message_without_an_acknowledgement_is_kept_unless_it_is_live_data() {
         }
         // A PULL socket needs a destination that pushes.
         let to_subscribers = "weida = '/out', pattern = 'publish'";
-        let subscribers = (patience != Patience::Unlimited).then_some(to_subscribers);
+        let subscribers = (max_wait != MaxWait::Unlimited).then_some(to_subscribers);
         for to in live.into_iter().chain(subscribers) {
             let plan = route(from, to, "").settings.plan;
             assert!(!plan.keeps_unacknowledged(), "{from} to {to}");
@@ -246,7 +246,7 @@ fn message_without_an_acknowledgement_is_kept_unless_it_is_live_data() {
     for (keys, keeps) in [
         (
             "dead_letter.to = 'store'",
-            Some(Keeps::WhileRoom(Patience::Brief)),
+            Some(Keeps::WhileRoom(MaxWait::Brief)),
         ),
         (
             "dead_letter = { to = 'store', on_full = 'block' }",

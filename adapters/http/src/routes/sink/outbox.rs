@@ -9,7 +9,7 @@ use std::time::Duration;
 use http::Uri;
 use rustc_hash::FxHashSet;
 use tokio::time::Instant;
-use weida_engine::engine::KeyStanding;
+use weida_engine::engine::KeyHealth;
 use weida_engine::{Delivery, DeliveryId};
 
 use crate::config::broker::BatchConfig;
@@ -88,14 +88,14 @@ impl Outbox {
     }
 
     /// Returns how many more messages it takes to fill `requests` requests.
-    /// The messages of keys below the `lowest` standing cannot fill them.
-    pub(super) fn room(&self, requests: usize, lowest: KeyStanding) -> usize {
+    /// The messages of keys below the `lowest` health cannot fill them.
+    pub(super) fn room(&self, requests: usize, lowest: KeyHealth) -> usize {
         let mut queued = self.queue.len();
-        if lowest > KeyStanding::Silent {
+        if lowest > KeyHealth::Silent {
             let held = self
                 .queue
                 .iter()
-                .filter(|(message, _)| message.standing < lowest);
+                .filter(|(message, _)| message.health < lowest);
             queued -= held.count();
         }
         (requests * self.max_messages).saturating_sub(queued)

@@ -145,8 +145,8 @@ impl Sender {
             return None;
         }
         let timeout = self.client.server.request_timeout;
-        let standing = messages.iter().map(|message| message.standing).min()?;
-        Some(self.calls.lock().start(timeout, standing, Instant::now()))
+        let health = messages.iter().map(|message| message.health).min()?;
+        Some(self.calls.lock().start(timeout, health, Instant::now()))
     }
 
     /// Ends a call. If it has timed out, adds the remedy to its `failure`.

@@ -10,7 +10,7 @@ use weida_engine::config::{Count, PerSecond};
 use weida_engine::engine::{RouteSettings, SpoolPlan};
 use weida_engine::metrics::{LossCause, RefusedCause, RefusedOp};
 use weida_engine::{
-    ConnectionState, DeliveryPlan, Keeps, MemoryRouteTable, Outcome, Patience, RouteTable,
+    ConnectionState, DeliveryPlan, Keeps, MaxWait, MemoryRouteTable, Outcome, RouteTable,
 };
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::{CloseCause, PublishResult};
@@ -277,7 +277,7 @@ fn numbered(numbers: Range<u16>) -> Vec<u8> {
 async fn slowed_client_that_reconnects_loses_nothing_and_keeps_its_order() {
     let route_table = MemoryRouteTable::new();
     let settings = RouteSettings {
-        plan: DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(Patience::WhileMoving)),
+        plan: DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(MaxWait::WhileMoving)),
         spool: SpoolPlan::DEFAULT,
         can_spool: true,
         spools_only_copies: true,

@@ -2,7 +2,7 @@
 
 use super::caps::Flow;
 use super::spec::RouteSpec;
-use crate::{Envelope, Keeps, Patience, SourceKind, SourceMode, Terms, WriterKeys};
+use crate::{Envelope, Keeps, MaxWait, SourceKind, SourceMode, Terms, WriterKeys};
 
 impl RouteSpec {
     /// Returns whether the route's keys say to lose messages rather than to wait.
@@ -19,12 +19,12 @@ impl RouteSpec {
             && (!self.is_lossy() || self.settings.own_keys.min_guarantee(terms).is_some())
     }
 
-    /// Returns the patience of the source of `writer`, if this reader keeps the messages that the
+    /// Returns the maximum wait of the source of `writer`, if this reader keeps the messages that the
     /// writer does not, [while it has room](Keeps::WhileRoom).
     #[must_use]
-    pub const fn keeps_while_room(&self, writer: &Self) -> Option<Patience> {
+    pub const fn keeps_while_room(&self, writer: &Self) -> Option<MaxWait> {
         match self.settings.plan.keeps() {
-            Some(Keeps::WhileRoom(_)) => writer.patience_at_readers,
+            Some(Keeps::WhileRoom(_)) => writer.max_wait_at_readers,
             Some(Keeps::Acknowledged | Keeps::All) | None => None,
         }
     }
@@ -58,9 +58,9 @@ impl RouteSpec {
         } else {
             SourceMode::Waits
         };
-        let patience = self.keeps_while_room(writer);
+        let max_wait = self.keeps_while_room(writer);
         copy.terms = Terms {
-            kept_as: patience.map_or(Keeps::Acknowledged, Keeps::WhileRoom),
+            kept_as: max_wait.map_or(Keeps::Acknowledged, Keeps::WhileRoom),
             from_writer,
             ..Terms::NONE
         };

@@ -21,7 +21,7 @@ use crate::config::{
     ListenerConfig, NamedPeer, Section,
 };
 use crate::engine::{RouteSettings, Unroutable, UnroutableBasis};
-use crate::{AckOn, DeliveryClass, Level, Patience, Route, RouteId, Template, report};
+use crate::{AckOn, DeliveryClass, Level, MaxWait, Route, RouteId, Template, report};
 
 /// The suffix that is appended to a route's name, and to its peer's path, for the opposite
 /// direction.
@@ -255,8 +255,8 @@ pub struct RouteSpec {
     /// Whether a reader of a path may spool, so that it does not hold up the other readers.
     pub spools_for_other_readers: bool,
     /// For a writer of a path whose readers may keep, [by default](crate::Keeps::WhileRoom), the
-    /// messages that it does not: the patience of its source.
-    pub patience_at_readers: Option<Patience>,
+    /// messages that it does not: the maximum wait of its source.
+    pub max_wait_at_readers: Option<MaxWait>,
     /// The template of the ordering key.
     pub ordering_key: Option<Template>,
     /// The changes to each message's headers.
@@ -291,7 +291,7 @@ impl RouteSpec {
             checks_message_size: false,
             allows_own_window: true,
             spools_for_other_readers: false,
-            patience_at_readers: None,
+            max_wait_at_readers: None,
             ordering_key: None,
             headers: HeaderChanges::default(),
             max_pending_replies: 256,

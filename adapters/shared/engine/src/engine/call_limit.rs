@@ -5,7 +5,7 @@
 //! are sent again, so that a fixed number of open calls can keep the server overloaded for good.
 //!
 //! Devices behind a server time out too, and look the same. So the limit must not fall on the others
-//! alone. Each [`KeyStanding`] above the lowest has a *spare* call that the keys below it cannot use.
+//! alone. Each [`KeyHealth`] above the lowest has a *spare* call that the keys below it cannot use.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ const SPARE_TIMEOUTS: u32 = 8;
 pub struct CallLimit {
     limit: usize,
     open: usize,
-    /// The open calls of each standing.
-    open_by_standing: [usize; 3],
+    /// The open calls for each [`KeyHealth`].
+    open_by_health: [usize; 3],
     /// How many more spare calls of untried keys may time out.
     untried_timeouts: u32,
     /// The same for answering keys.
@@ -44,7 +44,7 @@ pub struct CallLimit {
 pub struct OpenCall {
     number: u64,
     follows_open_calls: bool,
-    standing: KeyStanding,
+    health: KeyHealth,
     is_spare: bool,
     started_at: Instant,
     timeout: Duration,
@@ -52,7 +52,7 @@ pub struct OpenCall {
 
 /// What the calls of an ordering key have shown, from the worst to the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum KeyStanding {
+pub enum KeyHealth {
     /// Its last call has timed out.
     Silent,
     /// It has had no answer yet, and other keys are silent.
@@ -61,26 +61,22 @@ pub enum KeyStanding {
     Answering,
 }
 
-/// How many more calls may start for each [`KeyStanding`]. A better one never has less room.
+/// How many more calls may start for each [`KeyHealth`]. A better one never has less room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallRoom([usize; 3]);
 
 impl CallRoom {
-    /// Returns the room for keys of this standing.
+    /// Returns the room for keys of this health.
     #[must_use]
-    pub const fn of(self, standing: KeyStanding) -> usize {
-        self.0[standing as usize]
+    pub const fn of(self, health: KeyHealth) -> usize {
+        self.0[health as usize]
     }
 
-    /// Returns the lowest standing for which a call may start.
+    /// Returns the lowest health for which a call may start.
     #[must_use]
-    pub fn lowest(self) -> Option<KeyStanding> {
-        let all = [
-            KeyStanding::Silent,
-            KeyStanding::Untried,
-            KeyStanding::Answering,
-        ];
-        all.into_iter().find(|standing| self.of(*standing) > 0)
+    pub fn lowest(self) -> Option<KeyHealth> {
+        let all = [KeyHealth::Silent, KeyHealth::Untried, KeyHealth::Answering];
+        all.into_iter().find(|health| self.of(*health) > 0)
     }
 }
 
@@ -123,7 +119,7 @@ impl Default for CallLimit {
         Self {
             limit: usize::MAX,
             open: 0,
-            open_by_standing: [0; 3],
+            open_by_health: [0; 3],
             untried_timeouts: SPARE_TIMEOUTS,
             answering_timeouts: SPARE_TIMEOUTS,
             next_number: 0,
@@ -145,10 +141,10 @@ impl CallLimit {
             0 => regular,
             _ => room(self.limit.max(open_below).saturating_add(1)),
         };
-        // The calls below a standing also leave it one of the `max`.
+        // The calls of less healthy keys also leave one of the `max` to the others.
         let leaving =
             |calls: usize, open: usize| max.saturating_sub(calls).max(1).saturating_sub(open);
-        let [open_silent, open_untried, _] = self.open_by_standing;
+        let [open_silent, open_untried, _] = self.open_by_health;
         let open_doubtful = open_silent + open_untried;
         let untried = with_spare(open_silent, self.untried_timeouts).min(leaving(1, open_doubtful));
         let answering = with_spare(open_doubtful, self.answering_timeouts).max(untried);
@@ -163,24 +159,24 @@ impl CallLimit {
     }
 
     /// Counts a call that may take `timeout`.
-    pub fn start(&mut self, timeout: Duration, standing: KeyStanding, now: Instant) -> OpenCall {
+    pub fn start(&mut self, timeout: Duration, health: KeyHealth, now: Instant) -> OpenCall {
         let call = OpenCall {
             number: self.next_number,
             follows_open_calls: self.open > 0,
-            standing,
+            health,
             is_spare: self.open >= self.limit,
             started_at: now,
             timeout,
         };
         self.next_number += 1;
         self.open += 1;
-        self.open_by_standing[standing as usize] += 1;
+        self.open_by_health[health as usize] += 1;
         call
     }
 
     const fn close(&mut self, call: &OpenCall) {
         self.open -= 1;
-        self.open_by_standing[call.standing as usize] -= 1;
+        self.open_by_health[call.health as usize] -= 1;
     }
 
     /// Ends a call. A prompt success raises the limit by one, and so does a whole round of slow
@@ -216,9 +212,9 @@ impl CallLimit {
         let were_open = self.open;
         self.close(&call);
         if call.is_spare {
-            let left = match call.standing {
-                KeyStanding::Silent | KeyStanding::Untried => &mut self.untried_timeouts,
-                KeyStanding::Answering => &mut self.answering_timeouts,
+            let left = match call.health {
+                KeyHealth::Silent | KeyHealth::Untried => &mut self.untried_timeouts,
+                KeyHealth::Answering => &mut self.answering_timeouts,
             };
             *left = left.saturating_sub(1);
         }
@@ -243,7 +239,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     fn start(calls: &mut CallLimit, count: usize, now: Instant) -> Vec<OpenCall> {
-        Vec::from_iter((0..count).map(|_| calls.start(TIMEOUT, KeyStanding::Answering, now)))
+        Vec::from_iter((0..count).map(|_| calls.start(TIMEOUT, KeyHealth::Answering, now)))
     }
 
     #[test]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::envelope::SourceKind;
 use crate::message::policy::Unroutable;
-use crate::message::terms::{Guarantee, Keeps, Patience};
+use crate::message::terms::{Guarantee, Keeps, MaxWait};
 
 /// What the readers of a path do with the messages that its writer only passes on, if any of them
 /// [keeps](Keeps::WhileRoom) those.
@@ -16,8 +16,8 @@ use crate::message::terms::{Guarantee, Keeps, Patience};
 /// but leaves its guarantee alone, because it may be live data for another reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KeepingReaders {
-    /// The patience of the writer's source.
-    pub patience: Patience,
+    /// The maximum wait of the writer's source.
+    pub max_wait: MaxWait,
     /// Whether one that fails in the writer becomes a dead letter there.
     pub keep_dead_letters: bool,
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::guarantee::DeliveryPlan;
 use super::settings::{Lifetime, Overflow, RouteSettings, SpoolPlan, Unroutable};
-use crate::message::terms::{Keeps, Patience};
+use crate::message::terms::{Keeps, MaxWait};
 
 /// The settings of a route that decide what happens to a message, without sizes and durations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,14 +85,14 @@ impl PlanKind {
                 (plan(Keeps::All), spill_from_queue, Overflow::Spill),
             ]);
         }
-        for (patience, spool) in [
-            (Patience::None, SpoolPlan::DEFAULT),
-            (Patience::Brief, SpoolPlan::DEFAULT),
-            (Patience::WhileMoving, SpoolPlan::DEFAULT),
-            (Patience::Unlimited, SpoolPlan::TO_UNBLOCK),
-            (Patience::Unlimited, SpoolPlan::IN_OUTAGE),
+        for (max_wait, spool) in [
+            (MaxWait::None, SpoolPlan::DEFAULT),
+            (MaxWait::Brief, SpoolPlan::DEFAULT),
+            (MaxWait::WhileMoving, SpoolPlan::DEFAULT),
+            (MaxWait::Unlimited, SpoolPlan::TO_UNBLOCK),
+            (MaxWait::Unlimited, SpoolPlan::IN_OUTAGE),
         ] {
-            let plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(patience));
+            let plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(max_wait));
             bases.push((plan, spool, Overflow::Block));
         }
         let policies = [

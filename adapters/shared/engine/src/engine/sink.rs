@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::call_limit::KeyStanding;
+use super::call_limit::KeyHealth;
 use super::counters::Counters;
 use crate::engine::{ConnectionState, End, RouteEnds, Shared, Unroutable};
 use crate::message::envelope::{Envelope, SourceMode};
@@ -34,7 +34,7 @@ pub struct Delivery {
     /// The hash of the ordering key. Messages with the same key must be sent in order.
     pub key: u64,
     /// What the earlier calls of that key have shown.
-    pub standing: KeyStanding,
+    pub health: KeyHealth,
     /// How many earlier attempts may have reached the destination.
     pub attempt: u32,
     /// When the message times out or expires, or the route stops waiting for its reply.
@@ -332,11 +332,11 @@ impl Completer {
         }
     }
 
-    /// Sets the [lowest standing](super::CallRoom::lowest) of the keys for which the sink can start
+    /// Sets the [lowest health](super::CallRoom::lowest) of the keys for which the sink can start
     /// a call. The route holds back the others, and failing keys like silent ones.
-    pub fn set_lowest_standing(&self, lowest: KeyStanding) {
+    pub fn set_lowest_health(&self, lowest: KeyHealth) {
         self.ends
-            .edit_sink(|sink| sink.lowest_standing = Some(lowest));
+            .edit_sink(|sink| sink.lowest_health = Some(lowest));
     }
 
     /// Returns whether the route's source has [room](super::SourceHandle::report_room) for further

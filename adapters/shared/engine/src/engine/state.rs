@@ -70,6 +70,7 @@ mod failures;
 mod head_of_line;
 mod history;
 mod isolate;
+mod key_health;
 mod key_state;
 mod keys;
 mod loss_log;
@@ -91,7 +92,6 @@ mod spill;
 mod spool;
 mod spool_lock;
 mod spool_policy;
-mod standings;
 mod status;
 mod throttle;
 mod ticks;
@@ -112,9 +112,10 @@ pub(crate) use self::complete::{OutcomeClass, action, classify};
 pub(crate) use self::controls::Pause;
 use self::controls::{Controls, Phase, Shutdown};
 use self::dead_letters::PendingDeadLetters;
-use self::entry::{Custody, Entry, Row, SendOrder, State, Timeout};
+use self::entry::{Entry, Ownership, Row, SendOrder, State, Timeout};
 use self::evidence::Evidence;
-use self::history::{Doubt, Failures, Reordering};
+use self::history::{Failures, Reordering, UnconfirmedAttempt};
+use self::key_health::KeyHealthTable;
 use self::keys::Keys;
 use self::loss_log::LossLog;
 use self::memory::Entries;
@@ -128,14 +129,13 @@ use self::sources::Sources;
 use self::spill::Unspooled;
 use self::spool::{Backlog, Spool, SpoolLimits};
 use self::spool_policy::SpoolPolicy;
-use self::standings::Standings;
 pub use self::status::Status;
 use self::throttle::Throttle;
 use self::ticks::OverdueTicks;
 use self::timers::RouteClock;
 use self::turns::Turns;
 use self::window::SendWindow;
-use super::call_limit::KeyStanding;
+use super::call_limit::KeyHealth;
 use super::counters::Counters;
 use super::dedup::DedupCache;
 use super::guarantee::KeepingReaders;
@@ -245,8 +245,8 @@ pub(crate) struct SinkState {
     pub(crate) is_one_per_key: bool,
     /// Whether the sink limits what is in flight by itself.
     pub(crate) has_own_window: bool,
-    /// For a sink that makes calls, the lowest standing for which it has room.
-    pub(crate) lowest_standing: Option<KeyStanding>,
+    /// For a sink that makes calls, the lowest health for which it has room.
+    pub(crate) lowest_health: Option<KeyHealth>,
     pub(crate) keeping_readers: Option<KeepingReaders>,
 }
 
@@ -284,7 +284,7 @@ impl Default for SinkState {
             preserves_order: true,
             is_one_per_key: false,
             has_own_window: false,
-            lowest_standing: None,
+            lowest_health: None,
             keeping_readers: None,
         }
     }
@@ -503,7 +503,7 @@ impl RouteCore {
         let carries_ticks = self.settings.tick_period.is_some();
         self.activity.configure(epoch, carries_ticks);
         self.evidence.forget_destination();
-        self.keys.standings = Standings::default();
+        self.keys.health = KeyHealthTable::default();
         for key in self.keys.table.values_mut() {
             key.evidence = None;
         }
@@ -559,7 +559,7 @@ impl RouteCore {
         let may_be_interrupted = |entry: &Entry| {
             matches!(entry.state, State::InFlight { .. })
                 && entry.row == Row::None
-                && (entry.custody.source().is_some() || !entry.guarantee().resends())
+                && (entry.ownership.source().is_some() || !entry.guarantee().resends())
         };
         let entries = self
             .entries
@@ -648,7 +648,7 @@ impl RouteCore {
             Row::Pending(_) => {
                 shutdown == Shutdown::Delivering
                     && entry.state == State::Spilling
-                    && entry.custody.source().is_none()
+                    && entry.ownership.source().is_none()
             }
             // Waiting would not get such a message delivered.
             Row::None => {
@@ -656,7 +656,7 @@ impl RouteCore {
                 let is_stored_later = shutdown.stores_entry(entry, &self.settings);
                 let is_given_up =
                     entry.has_passed_backlog || (is_paused && shutdown != Shutdown::No);
-                is_stuck && (is_given_up || (is_stored_later && entry.custody.source().is_none()))
+                is_stuck && (is_given_up || (is_stored_later && entry.ownership.source().is_none()))
             }
         };
         let entries = self.entries.one_way().filter(|entry| !can_be_left(entry));
@@ -733,10 +733,10 @@ impl RouteCore {
             self.activity.record_movement(now);
         }
         self.adopt_ordering(&message.envelope);
-        let mut custody = Custody::Route;
+        let mut ownership = Ownership::Route;
         if let Some((id, tag)) = source.zip(message.tag) {
             self.sources.add_entry(id);
-            custody = Custody::Source(id, tag);
+            ownership = Ownership::Source(id, tag);
         }
         let envelope = message.envelope;
         let timeout_at = self.settings.timeout_at(&envelope);
@@ -760,12 +760,12 @@ impl RouteCore {
             size,
             state: State::Queued,
             row: Row::None,
-            custody,
+            ownership,
             timeout: Timeout::new(timeout_at),
             attempts: 0,
             connection_losses: 0,
             failures: Failures::None,
-            doubt: Doubt::None,
+            unconfirmed: UnconfirmedAttempt::None,
             reordering: Reordering::None,
             order: SendOrder::default(),
             accepted: None,

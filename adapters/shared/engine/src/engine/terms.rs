@@ -11,7 +11,7 @@ use super::guarantee::UnroutableBasis;
 use super::settings::RouteSettings;
 use crate::message::envelope::{Envelope, SourceKind};
 use crate::message::policy::{DeadLetterTarget, Ordering, Overflow, Unroutable};
-use crate::message::terms::{Guarantee, Keeps, Patience, Terms};
+use crate::message::terms::{Guarantee, Keeps, MaxWait, Terms};
 
 /// What a route's own table says, apart from its source and the writers of its path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,7 @@ impl RouteSettings {
         match keeps {
             // The sender of a push, or of a will at QoS 1, has not accepted a loss. Such a message
             // has the route's full guarantee without being adopted.
-            Keeps::WhileRoom(Patience::WhileMoving | Patience::Unlimited)
+            Keeps::WhileRoom(MaxWait::WhileMoving | MaxWait::Unlimited)
                 if !envelope.is_best_effort() =>
             {
                 Keeps::Acknowledged

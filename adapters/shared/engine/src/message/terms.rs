@@ -103,17 +103,17 @@ impl Guarantee {
 pub enum Keeps {
     /// Those whose sender relies on the route.
     Acknowledged,
-    /// Also those that have arrived without an acknowledgement, from a source with this patience.
+    /// Also those that have arrived without an acknowledgement, from a source with this maximum wait.
     /// They never hold up the others: they are a sender of their own, they take at most half of the
     /// route's room in the spool, and their dead letters are evicted first.
-    WhileRoom(Patience),
+    WhileRoom(MaxWait),
     /// Also those that have arrived without an acknowledgement, exactly like the others.
     All,
 }
 
 /// How long a source without acknowledgements can wait for a full route before it loses messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Patience {
+pub enum MaxWait {
     /// It cannot wait, like a NATS subscription.
     None,
     /// It can pause for a burst, like the connection to an MQTT broker.

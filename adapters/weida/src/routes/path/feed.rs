@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use weida_engine::adapter::RouteSpec;
 use weida_engine::engine::{DeadLetterTarget, Overflow, Progress, Spooling, WhenSlow};
 use weida_engine::{
-    Ack, AckTag, DropCause, Envelope, Outcome, Patience, Resent, ResyncRequests, Topic,
+    Ack, AckTag, DropCause, Envelope, MaxWait, Outcome, Resent, ResyncRequests, Topic,
 };
 
 use super::copy::Copier;
@@ -42,8 +42,8 @@ pub(super) struct Feed {
     pub(super) progress: Progress,
     when_slow: WhenSlow,
     /// Set if the reader keeps, [while it has room](weida_engine::Keeps::WhileRoom), the messages that the writer
-    /// does not. It is the patience of the writer's source.
-    pub(super) keeps_while_room: Option<Patience>,
+    /// does not. It is the maximum wait of the writer's source.
+    pub(super) keeps_while_room: Option<MaxWait>,
     /// Whether the reader's filters may match a topic of the writer.
     pub(super) may_match: bool,
     /// Whether they have matched one.
@@ -133,7 +133,7 @@ impl Feed {
     }
 
     fn lets_readers_keep(&self) -> bool {
-        self.reader.route.spec().patience_at_readers.is_some()
+        self.reader.route.spec().max_wait_at_readers.is_some()
     }
 
     /// Returns whether the reader leaves the writer's messages at their source during an outage.
@@ -153,7 +153,7 @@ impl Feed {
     fn as_direct_route(&self, writer: &RouteSpec) -> WhenSlow {
         let cannot_wait = self
             .keeps_while_room
-            .is_some_and(|patience| patience != Patience::Unlimited);
+            .is_some_and(|max_wait| max_wait != MaxWait::Unlimited);
         let spool = self.reader.route.settings().spool;
         if writer.source.origin.flow.needs_prompt_acks()
             || cannot_wait

@@ -9,7 +9,7 @@
 //! A reader's own plan may spool a message earlier, also one that the writer does not keep. A message
 //! is not dropped while waiting would cost no other reader anything.
 
-use weida_engine::Patience;
+use weida_engine::MaxWait;
 use weida_engine::adapter::{Flow, RouteSpec};
 use weida_engine::engine::Progress;
 
@@ -79,7 +79,7 @@ impl Pace<'_> {
             let is_alone = !self.holds_up_others(feeds, index, 0..feeds.len());
             match feed.backlog {
                 _ if feed.keeps_all() && !feed.is_lossy() => true,
-                _ if feed.keeps_while_room == Some(Patience::Unlimited) => true,
+                _ if feed.keeps_while_room == Some(MaxWait::Unlimited) => true,
                 // The reader is writing a burst to its spool.
                 Backlog::Full(_) if feed.keeps_while_room.is_some() => true,
                 // The messages behind this one must reach the reader's spool.

@@ -23,8 +23,8 @@ use weida_engine::adapter::RouteSpec;
 use weida_engine::engine::{KeepingReaders, Progress, Unroutable, UnroutableBasis};
 use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::{
-    Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Envelope, MessageId, Outcome,
-    Patience, Reason, Resent, RouteId, SinkHandle, Topic, WEIDA,
+    Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Envelope, MaxWait, MessageId,
+    Outcome, Reason, Resent, RouteId, SinkHandle, Topic, WEIDA,
 };
 
 use super::feed::{Backlog, Feed};
@@ -241,7 +241,7 @@ impl PathSink {
 
     fn keeping_readers(&self) -> Option<KeepingReaders> {
         let readers = KeepingReaders {
-            patience: self.route.spec().patience_at_readers?,
+            max_wait: self.route.spec().max_wait_at_readers?,
             keep_dead_letters: self.feeds.iter().any(Feed::may_keep_dead_letters),
         };
         self.feeds.iter().any(Feed::may_keep).then_some(readers)
@@ -695,7 +695,7 @@ impl PathSink {
         let very_late = holders(SLOW_TICKS);
         let is_awaited = |feed: &&Feed| {
             let is_stalled = feed.progress != Progress::Moving && late.contains(&feed.key());
-            let keeps = feed.keeps_all() || feed.keeps_while_room == Some(Patience::Unlimited);
+            let keeps = feed.keeps_all() || feed.keeps_while_room == Some(MaxWait::Unlimited);
             let has_no_room = feed.backlog == Backlog::Stuck && keeps;
             is_stalled
                 || has_no_room

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http::Uri;
 use weida_engine::Delivery;
-use weida_engine::engine::KeyStanding;
+use weida_engine::engine::KeyHealth;
 
 use super::{Failure, Sender, is_rejected};
 
@@ -40,7 +40,7 @@ impl Sender {
                 && !self.completer.is_paused()
                 && requests.len() < width
                 && (requests.is_empty()
-                    || self.calls.lock().room(usize::MAX).lowest() == Some(KeyStanding::Silent))
+                    || self.calls.lock().room(usize::MAX).lowest() == Some(KeyHealth::Silent))
                 && let Some(part) = untried.pop_front()
             {
                 let call = self.start_call(part);

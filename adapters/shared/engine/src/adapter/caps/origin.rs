@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::DeadLetterOverflow;
-use crate::Patience;
+use crate::MaxWait;
 
 /// The facts about a source that still hold for its messages behind a path of the gateway.
 ///
@@ -171,7 +171,7 @@ impl Origin {
     /// Returns whether no source loses messages, or stops sending, while the route is full.
     #[must_use]
     pub const fn can_all_wait(&self) -> bool {
-        !self.has_impatient_part && matches!(self.flow.patience(), Patience::Unlimited)
+        !self.has_impatient_part && matches!(self.flow.max_wait(), MaxWait::Unlimited)
     }
 
     /// Returns whether the source can pause while the route is full, without losing messages.
@@ -227,14 +227,12 @@ impl Flow {
 
     /// Returns how long messages without an acknowledgement can wait at the source.
     #[must_use]
-    pub const fn patience(self) -> Patience {
+    pub const fn max_wait(self) -> MaxWait {
         match self {
-            Self::Unpaced => Patience::None,
-            Self::Discards | Self::FanOut => Patience::Brief,
-            Self::Impatient => Patience::WhileMoving,
-            Self::Queue | Self::TemporaryQueue | Self::Waits | Self::Ticks(_) => {
-                Patience::Unlimited
-            }
+            Self::Unpaced => MaxWait::None,
+            Self::Discards | Self::FanOut => MaxWait::Brief,
+            Self::Impatient => MaxWait::WhileMoving,
+            Self::Queue | Self::TemporaryQueue | Self::Waits | Self::Ticks(_) => MaxWait::Unlimited,
         }
     }
 

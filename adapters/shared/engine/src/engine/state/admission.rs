@@ -18,9 +18,9 @@ use super::spool_policy::{
 use super::{ENTRY_OVERHEAD, PendingMessage, SourceOptions};
 use crate::engine::settings::{Overflow, RouteSettings};
 use crate::message::outcome::{DropCause, Outcome, Refusal};
-use crate::message::terms::{Guarantee, Keeps, Patience};
+use crate::message::terms::{Guarantee, Keeps, MaxWait};
 
-/// How long a message from a source with [brief patience](Patience::Brief) waits for the buffer. A
+/// How long a message from a source that can [pause briefly](MaxWait::Brief) waits for the buffer. A
 /// burst to a fast destination then costs no write, and a stock Mosquitto does not overflow.
 const BRIEF_WAIT: Duration = Duration::from_millis(250);
 
@@ -84,8 +84,8 @@ impl AdmissionCheck<'_> {
         let Self {
             message, settings, ..
         } = *self;
-        let patience = self.patience();
-        let can_wait = patience == Patience::Unlimited;
+        let max_wait = self.max_wait();
+        let can_wait = max_wait == MaxWait::Unlimited;
         let admission = match message.guarantee() {
             Guarantee::Request => self.admit_request(),
             _ if can_wait && self.is_held_back() && !self.must_not_wait() => Admission::Wait,
@@ -94,7 +94,7 @@ impl AdmissionCheck<'_> {
             _ if self.follows_open_tick => Admission::Finish(Outcome::Expired),
             // A long history would fill the dead-letter queue with copies of the stream.
             _ if settings.is_old_history(&message.envelope) => Admission::Finish(Outcome::Expired),
-            _ if !can_wait => self.admit_while_room(patience),
+            _ if !can_wait => self.admit_while_room(max_wait),
             Guarantee::AtLeastOnce | Guarantee::UntilSent => self.admit_kept(),
             Guarantee::AtMostOnce => self.admit_at_most_once(),
             Guarantee::BestEffort => self.admit_best_effort(),
@@ -145,36 +145,36 @@ impl AdmissionCheck<'_> {
             .unwrap_or_else(|| self.queue_or_overflow(may_overflow))
     }
 
-    /// Returns the patience of the message's source, if the spool is what saves that source from
+    /// Returns the maximum wait of the message's source, if the spool is what saves that source from
     /// losing messages.
-    fn patience(&self) -> Patience {
+    fn max_wait(&self) -> MaxWait {
         let envelope = &self.message.envelope;
-        let Keeps::WhileRoom(patience) = envelope.terms.kept_as else {
-            return Patience::Unlimited;
+        let Keeps::WhileRoom(max_wait) = envelope.terms.kept_as else {
+            return MaxWait::Unlimited;
         };
-        match patience {
-            _ if self.options.replay || !self.settings.can_spool => Patience::Unlimited,
-            Patience::WhileMoving if self.options.is_ending => Patience::None,
+        match max_wait {
+            _ if self.options.replay || !self.settings.can_spool => MaxWait::Unlimited,
+            MaxWait::WhileMoving if self.options.is_ending => MaxWait::None,
             // The listener sees no progress until the route has taken all parts of a message.
-            Patience::WhileMoving if envelope.is_part => Patience::Brief,
-            patience => patience,
+            MaxWait::WhileMoving if envelope.is_part => MaxWait::Brief,
+            max_wait => max_wait,
         }
     }
 
     /// Decides on a message that the route [keeps while it has room](crate::Keeps::WhileRoom). It
     /// waits as long as that costs nothing, and then goes to the spool.
-    fn admit_while_room(&self, patience: Patience) -> Admission {
+    fn admit_while_room(&self, max_wait: MaxWait) -> Admission {
         let key_waits = matches!(self.key, KeyIsolation::WithRoom | KeyIsolation::Full);
         let is_running = self.is_connected && !self.is_stopped && !key_waits;
         // A sender that slows down is why the route is behind, and loses nothing by that.
-        let is_late = patience != Patience::WhileMoving && self.policy.is_behind(self.now);
+        let is_late = max_wait != MaxWait::WhileMoving && self.policy.is_behind(self.now);
         let is_prompt = is_running && !is_late;
         if is_prompt && self.can_queue() {
             return Admission::Queue;
         }
         let has_room = self.adopted_rows.has_room() && !self.is_store_failing;
-        if is_prompt && !self.sources.has_reliable_pending() && self.may_wait(patience, has_room) {
-            // Another writer of the path may have no patience at all.
+        if is_prompt && !self.sources.has_reliable_pending() && self.may_wait(max_wait, has_room) {
+            // Another writer of the path may not be able to wait at all.
             let is_from_path = self.message.envelope.terms.from_writer.is_some();
             let others_may_go_on =
                 self.exceeds_share || is_from_path || self.key == KeyIsolation::Backlog;
@@ -200,14 +200,14 @@ impl AdmissionCheck<'_> {
     }
 
     /// Returns whether a source without acknowledgements can wait for a route that is delivering.
-    fn may_wait(&self, patience: Patience, spool_has_room: bool) -> bool {
+    fn may_wait(&self, max_wait: MaxWait, spool_has_room: bool) -> bool {
         let waits_for_buffer = self.is_drained();
-        match patience {
-            Patience::None => false,
-            Patience::Brief => {
+        match max_wait {
+            MaxWait::None => false,
+            MaxWait::Brief => {
                 waits_for_buffer && self.now < self.message.envelope.received_at + BRIEF_WAIT
             }
-            Patience::WhileMoving => {
+            MaxWait::WhileMoving => {
                 // Behind a backlog, the sender gets a buffer's worth of rows, and then one for
                 // each delivery.
                 let is_ahead = self.adopted_rows.is_ahead_by(self.settings.buffer_messages);
@@ -215,7 +215,7 @@ impl AdmissionCheck<'_> {
                     && self.activity.has_moved_within(STARVED_AFTER, self.now)
                     && !self.sources.is_next_starved(self.now)
             }
-            Patience::Unlimited => true,
+            MaxWait::Unlimited => true,
         }
     }
 

@@ -18,7 +18,7 @@ use crate::engine::counters::MessageKind;
 use crate::engine::settings::Spooling;
 use crate::message::envelope::{Envelope, SourceMode};
 use crate::message::outcome::{DropCause, Outcome};
-use crate::message::terms::{Keeps, Patience, Terms};
+use crate::message::terms::{Keeps, MaxWait, Terms};
 use crate::metrics::RetryCause;
 
 impl RouteCore {
@@ -96,7 +96,7 @@ impl RouteCore {
             && is_passed_on
             && self.settings.can_spool
         {
-            Arc::make_mut(&mut message.envelope).terms.kept_as = Keeps::WhileRoom(readers.patience);
+            Arc::make_mut(&mut message.envelope).terms.kept_as = Keeps::WhileRoom(readers.max_wait);
             message.sender = message.sender.at_most_once();
         }
     }
@@ -170,7 +170,8 @@ impl RouteCore {
     ) {
         self.sources.append(id, batch, now);
 
-        let is_recalled = |entry: &Entry| entry.redelivers() && entry.custody.source() == Some(id);
+        let is_recalled =
+            |entry: &Entry| entry.redelivers() && entry.ownership.source() == Some(id);
         // Only a retry can show that the stall has ended. A timer's next tick is such a retry.
         let kept = if self.outage.is_stalled() && self.settings.tick_period.is_none() {
             self.keys.kept_during_stall(&self.entries)
@@ -197,7 +198,7 @@ impl RouteCore {
                     // The sink still has the message, so it returns only if this attempt fails. One
                     // with a row stays, because the spool takes it over from the source.
                     if entry.row == Row::None {
-                        self.entries[index].custody.recall();
+                        self.entries[index].ownership.recall();
                     }
                 }
                 State::Spilling | State::Held | State::DeadLettering => {}
@@ -386,7 +387,7 @@ impl RouteCore {
                     self.backlog.use_shared_row();
                 }
                 let kept_as = self.entries[index].envelope.terms.kept_as;
-                if kept_as == Keeps::WhileRoom(Patience::WhileMoving) {
+                if kept_as == Keeps::WhileRoom(MaxWait::WhileMoving) {
                     self.adopted_rows.add_lead(self.settings.buffer_messages);
                 }
                 if reason == SpoolReason::Shutdown {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::entry::Awaits;
-use super::history::Doubt;
+use super::history::UnconfirmedAttempt;
 use super::replies::PendingReplies;
 use super::report::Reports;
 use super::ticks::OverdueTicks;
@@ -138,7 +138,7 @@ impl RouteCore {
     /// See [`Completer::record_timeout`](crate::Completer::record_timeout).
     pub(crate) fn record_timeout(&mut self, id: DeliveryId) {
         if let Some(entry) = self.entries.pending(id) {
-            self.keys.standings.record_timeout(entry.key);
+            self.keys.health.record_timeout(entry.key);
         }
     }
 
@@ -279,9 +279,9 @@ impl RouteCore {
             let id = DeliveryId { serial, index };
             self.replies.end(id, CallResult::Refused, now);
         }
-        let is_call = self.sink.lowest_standing.is_some() || self.settings.reply_timeout.is_some();
+        let is_call = self.sink.lowest_health.is_some() || self.settings.reply_timeout.is_some();
         if is_call && matches!(class, OutcomeClass::Delivered | OutcomeClass::Rejected(_)) {
-            self.keys.standings.record_answer(key);
+            self.keys.health.record_answer(key);
         }
         self.leave_sink(index, class == OutcomeClass::Delivered, now);
         let entry = &mut self.entries[index];
@@ -292,7 +292,7 @@ impl RouteCore {
             entry.attempts += 1;
         }
         if class == OutcomeClass::Indeterminate {
-            entry.doubt = Doubt::LastAttempt;
+            entry.unconfirmed = UnconfirmedAttempt::Last;
             self.counters.indeterminate += 1;
         }
         let reason = || reason.unwrap_or_else(|| describe(&outcome));
@@ -383,7 +383,7 @@ impl RouteCore {
         self.counters.indeterminate += 1;
         let entry = &mut self.entries[index];
         entry.attempts += 1;
-        entry.doubt = Doubt::LastAttempt;
+        entry.unconfirmed = UnconfirmedAttempt::Last;
         let shutdown = self.controls.shutdown;
         if entry.is_ended_by(OutcomeClass::Indeterminate, shutdown, &self.settings) {
             self.finish(index, Outcome::Indeterminate, now);
@@ -411,7 +411,7 @@ impl RouteCore {
         };
         let id = DeliveryId { serial, index };
         self.replies.end(id, CallResult::Unanswered, now);
-        if entry.custody.is_recalled() {
+        if entry.ownership.is_recalled() {
             self.overdue_ticks.remove(&entry.envelope);
         }
         let exempt_size = was_exempt.then_some(entry.size);
@@ -444,7 +444,7 @@ impl RouteCore {
                 .latency
                 .record(entry.envelope.received_at, now);
         }
-        if let Some((id, tag)) = entry.custody.release() {
+        if let Some((id, tag)) = entry.ownership.release() {
             let ack = Ack {
                 tag,
                 action,

@@ -10,7 +10,7 @@ use super::keys::Keys;
 use super::turns::Turns;
 use super::window::SendWindow;
 use super::{Entry, RouteCore, State};
-use crate::engine::call_limit::{CallRoom, KeyStanding};
+use crate::engine::call_limit::{CallRoom, KeyHealth};
 use crate::engine::dedup::{DedupCache, DedupId};
 use crate::engine::settings::Lifetime;
 use crate::engine::sink::{Delivery, DeliveryId};
@@ -30,7 +30,7 @@ impl Keys {
     ///
     /// Failing keys usually have the oldest messages. If those always went first, a few such keys
     /// could keep a slow destination busy indefinitely.
-    fn next_to_send(&self, ready: &Turns, lowest: KeyStanding) -> Option<Candidate> {
+    fn next_to_send(&self, ready: &Turns, lowest: KeyHealth) -> Option<Candidate> {
         let doubtful = || self.next_doubtful(ready, lowest);
         if self.last_sent_was_retry {
             self.next_in_order(ready).or_else(doubtful)
@@ -39,11 +39,11 @@ impl Keys {
         }
     }
 
-    /// Returns the next message of a silent, failing or untried key, down to the `lowest` standing.
+    /// Returns the next message of a silent, failing or untried key, down to the `lowest` health.
     ///
     /// The oldest untried keys were probably addressed together with the silent ones. So the newest
     /// gets turns of its own, or it would wait for a timeout of each.
-    fn next_doubtful(&self, ready: &Turns, lowest: KeyStanding) -> Option<Candidate> {
+    fn next_doubtful(&self, ready: &Turns, lowest: KeyHealth) -> Option<Candidate> {
         if self.table.is_empty() {
             return None;
         }
@@ -56,9 +56,9 @@ impl Keys {
             _ => untried(self.untried.first()),
         };
         match lowest {
-            KeyStanding::Silent => (self.doubtful_sent..self.doubtful_sent + 3).find_map(of_turn),
-            KeyStanding::Untried => untried(self.untried.last()),
-            KeyStanding::Answering => None,
+            KeyHealth::Silent => (self.doubtful_sent..self.doubtful_sent + 3).find_map(of_turn),
+            KeyHealth::Untried => untried(self.untried.last()),
+            KeyHealth::Answering => None,
         }
     }
 
@@ -177,9 +177,9 @@ impl RouteCore {
 
     pub(crate) fn next_queued(&self) -> Option<Candidate> {
         let of_route = self.call_room().and_then(CallRoom::lowest);
-        let lowest = self.sink.lowest_standing.max(of_route);
+        let lowest = self.sink.lowest_health.max(of_route);
         self.keys
-            .next_to_send(&self.ready, lowest.unwrap_or(KeyStanding::Silent))
+            .next_to_send(&self.ready, lowest.unwrap_or(KeyHealth::Silent))
     }
 
     /// Returns whether no message is in flight or can be sent.
@@ -196,7 +196,7 @@ impl RouteCore {
         if candidate.is_in_key_queue {
             return false;
         }
-        if self.keys.standings.of(key) != KeyStanding::Answering {
+        if self.keys.health.of(key) != KeyHealth::Answering {
             self.keys.get_or_add(key, &self.entries, &self.window);
         } else if !self.keys.table.contains_key(&key) {
             return false;
@@ -287,7 +287,7 @@ impl RouteCore {
         }
         if entry.may_have_arrived() {
             self.counters.duplicates_possible += 1;
-            entry.doubt = entry.doubt.after_resend();
+            entry.unconfirmed = entry.unconfirmed.after_resend();
             entry.reordering = entry.reordering.after_resend();
             entry.accepted = None;
         }
@@ -305,18 +305,18 @@ impl RouteCore {
             entry.deadline()
         };
         let id = DeliveryId { serial, index };
-        let standing = self.keys.standings.of(entry.key);
+        let health = self.keys.health.of(entry.key);
         // The request expires at a broker when the route stops waiting, so that a slow responder
         // does not run calls that have been given up.
         if let Some(timeout) = self.settings.reply_timeout {
-            let reply_by = self.replies.start(id, timeout, standing, now);
+            let reply_by = self.replies.start(id, timeout, health, now);
             deadline = earliest(deadline, Some(reply_by));
         }
         Delivery {
             id,
             envelope,
             key: entry.key,
-            standing,
+            health,
             attempt: entry.attempts,
             deadline,
         }
@@ -342,7 +342,7 @@ impl RouteCore {
             key.set_probe(None);
         }
         key.in_flight += 1;
-        if key.is_failing() || self.keys.standings.of(key_id) != KeyStanding::Answering {
+        if key.is_failing() || self.keys.health.of(key_id) != KeyHealth::Answering {
             self.keys.last_sent_was_retry = true;
             self.keys.doubtful_sent += 1;
         }

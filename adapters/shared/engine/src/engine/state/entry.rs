@@ -1,6 +1,6 @@
 //! A message in memory, and its states.
 //!
-//! [`State`] says where the message is, [`Row`] whether the spool has a copy, and [`Custody`] whether
+//! [`State`] says where the message is, [`Row`] whether the spool has a copy, and [`Ownership`] whether
 //! its source has one. [`history`](super::history) has the results of its earlier attempts.
 
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::history::{Confirmation, Doubt, Failures, Reordering};
+use super::history::{Confirmation, Failures, Reordering, UnconfirmedAttempt};
 use super::sender::Sender;
 use super::{SourceId, set_terms};
 use crate::engine::ack::AckTag;
@@ -35,7 +35,7 @@ pub(super) struct Entry {
 
     pub(super) state: State,
     pub(super) row: Row,
-    pub(super) custody: Custody,
+    pub(super) ownership: Ownership,
     pub(super) timeout: Timeout,
 
     /// Attempts that may have reached the destination.
@@ -43,7 +43,7 @@ pub(super) struct Entry {
     /// The number of connection losses while this message was in flight.
     pub(super) connection_losses: u32,
     pub(super) failures: Failures,
-    pub(super) doubt: Doubt,
+    pub(super) unconfirmed: UnconfirmedAttempt,
     pub(super) reordering: Reordering,
     pub(super) order: SendOrder,
     /// The destination's confirmation, while earlier messages of the key have no final outcome.
@@ -97,7 +97,7 @@ impl Entry {
 
     /// Returns whether the destination may have the copy that was sent last.
     pub(super) fn may_have_arrived(&self) -> bool {
-        self.doubt == Doubt::LastAttempt
+        self.unconfirmed == UnconfirmedAttempt::Last
             || self.reordering == Reordering::MustRepeat
             || self.accepted.is_some()
     }
@@ -219,7 +219,7 @@ impl Row {
 ///
 /// The route *releases* the source when it reports an outcome, or when that source is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Custody {
+pub(super) enum Ownership {
     /// The source waits for the outcome.
     Source(SourceId, AckTag),
     /// No source waits for it.
@@ -231,7 +231,7 @@ pub(super) enum Custody {
     Returned,
 }
 
-impl Custody {
+impl Ownership {
     /// Returns the source that waits for the outcome.
     pub(super) const fn source(self) -> Option<SourceId> {
         match self {

@@ -22,25 +22,25 @@ pub(super) enum Failures {
 /// The attempt whose outcome is unknown, and which may therefore have reached the destination.
 ///
 /// ```text
-///        no outcome                 sent again
-/// None -------------> LastAttempt --------------> EarlierAttempt
-///                          ^---------------------------'
-///                                   no outcome
+///        no outcome          sent again
+/// None -------------> Last --------------> Earlier
+///                      ^----------------------'
+///                             no outcome
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Doubt {
+pub(super) enum UnconfirmedAttempt {
     None,
     /// The next delivery counts as a possible duplicate.
-    LastAttempt,
-    EarlierAttempt,
+    Last,
+    Earlier,
 }
 
-impl Doubt {
+impl UnconfirmedAttempt {
     /// Returns the state once the possible duplicate has been counted.
     pub(super) const fn after_resend(self) -> Self {
         match self {
             Self::None => Self::None,
-            Self::LastAttempt | Self::EarlierAttempt => Self::EarlierAttempt,
+            Self::Last | Self::Earlier => Self::Earlier,
         }
     }
 }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::Entry;
 use super::evidence::Probes;
-use super::history::{Doubt, Failures};
+use super::history::{Failures, UnconfirmedAttempt};
 use crate::message::outcome::Reason;
 use crate::metrics::{RetryCause, RouteState};
 
@@ -77,7 +77,7 @@ pub(super) struct Attempts {
     pub(super) seq: u64,
     count: u32,
     failures: Failures,
-    doubt: Doubt,
+    unconfirmed: UnconfirmedAttempt,
     clock: Duration,
 }
 
@@ -88,7 +88,7 @@ impl Attempts {
             count: entry.attempts,
             failures: entry.failures.max(Failures::Retried),
             // `unload` counts the possible duplicate.
-            doubt: entry.doubt.after_resend(),
+            unconfirmed: entry.unconfirmed.after_resend(),
             clock: entry.clock,
         }
     }
@@ -96,7 +96,7 @@ impl Attempts {
     pub(super) const fn restore(self, entry: &mut Entry) {
         entry.attempts = self.count;
         entry.failures = self.failures;
-        entry.doubt = self.doubt;
+        entry.unconfirmed = self.unconfirmed;
         entry.clock = self.clock;
     }
 }

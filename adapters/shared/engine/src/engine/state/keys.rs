@@ -12,14 +12,14 @@ use tokio::time::Instant;
 
 use super::entry::Rank;
 use super::evidence::{Evidence, KeyEvidence};
+use super::key_health::KeyHealthTable;
 use super::key_state::{KeyState, Wait, WaitCause};
 use super::memory::Entries;
 use super::order::Overtaking;
 use super::retry_budget::RetryBudget;
-use super::standings::Standings;
 use super::window::SendWindow;
 use super::{Entry, RouteCore, Row, State};
-use crate::engine::call_limit::KeyStanding;
+use crate::engine::call_limit::KeyHealth;
 
 /// A key with fewer messages than this in memory fetches more of its skipped rows.
 pub(super) const REFILL_BELOW: usize = 64;
@@ -82,7 +82,7 @@ type RetryRow = (Option<Instant>, u64);
 #[derive(Debug, Default)]
 pub(super) struct Keys {
     pub(super) table: BTreeMap<u64, Key>,
-    pub(super) standings: Standings,
+    pub(super) health: KeyHealthTable,
     /// Answering keys that can send now and are not [failing](Key::is_failing), by the rank of their
     /// first message.
     pub(super) runnable: BTreeSet<(Rank, u64)>,
@@ -434,7 +434,7 @@ impl RouteCore {
     pub(super) fn refresh_key(&mut self, id: u64, now: Instant) {
         let is_one_per_key = self.sink.allows_one_per_key(&self.settings);
         let keys = &mut self.keys;
-        let standing = keys.standings.of(id);
+        let health = keys.health.of(id);
         let Some(key) = keys.table.get_mut(&id) else {
             return;
         };
@@ -452,9 +452,9 @@ impl RouteCore {
         let mut untried = None;
         let mut due_retry = None;
         if let Some(first) = sendable {
-            if standing == KeyStanding::Silent || key.is_failing() {
+            if health == KeyHealth::Silent || key.is_failing() {
                 due_retry = Some((deadline.unwrap_or(first.admitted_at), first.rank()));
-            } else if standing == KeyStanding::Untried {
+            } else if health == KeyHealth::Untried {
                 untried = Some(first.rank());
             } else {
                 in_order = Some(first.rank());

@@ -102,8 +102,8 @@ impl Entries {
     /// Clears the references to a removed source, whose ID will be reused.
     pub(super) fn detach_source(&mut self, id: SourceId) {
         for (_, entry) in &mut self.slab {
-            if entry.custody.source() == Some(id) {
-                entry.custody.release();
+            if entry.ownership.source() == Some(id) {
+                entry.ownership.release();
             }
         }
     }

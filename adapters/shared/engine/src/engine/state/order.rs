@@ -22,7 +22,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 
 use super::entry::SendOrder;
-use super::history::{Confirmation, Doubt, Failures, Reordering};
+use super::history::{Confirmation, Failures, Reordering, UnconfirmedAttempt};
 use super::memory::Entries;
 use super::{Entry, RouteCore, SinkState};
 use crate::engine::settings::{Ordering, RouteSettings};
@@ -108,7 +108,7 @@ impl Entry {
 
     /// Returns whether the route may send the message again to restore the order.
     fn may_be_resent(&self) -> bool {
-        self.guarantee().resends() && !self.custody.is_recalled()
+        self.guarantee().resends() && !self.ownership.is_recalled()
     }
 
     /// Returns whether the route may give up this queued message, to make room or after its
@@ -194,8 +194,8 @@ impl RouteCore {
         let key_id = entry.key;
         let seq = entry.seq;
         // A pipelined destination that answered a later message first has passed over this one.
-        let may_be_known =
-            entry.doubt != Doubt::None && self.sink.allows_one_per_key(&self.settings);
+        let may_be_known = entry.unconfirmed != UnconfirmedAttempt::None
+            && self.sink.allows_one_per_key(&self.settings);
         let Some(key) = self.keys.table.get_mut(&key_id) else {
             return;
         };

@@ -51,7 +51,8 @@ impl RouteCore {
         }
         // A replayed message has no broker that could keep it.
         let is_at_broker = |id: SourceId| !self.sources[id].options.replay;
-        let can_return = entry.row == Row::None && entry.custody.source().is_some_and(is_at_broker);
+        let can_return =
+            entry.row == Row::None && entry.ownership.source().is_some_and(is_at_broker);
         match entry.envelope.terms.dead_letter {
             DeadLetterTarget::Source if can_return => {
                 let outcome = Outcome::DeadLettered(cause);
@@ -59,7 +60,7 @@ impl RouteCore {
                 self.finish_with_reason(index, outcome, Some(&reason), now);
             }
             // The source is about to redeliver the message, and it can be rejected then.
-            DeadLetterTarget::Source if entry.custody.is_recalled() => {
+            DeadLetterTarget::Source if entry.ownership.is_recalled() => {
                 self.finish(index, Outcome::Unavailable, now);
             }
             // A spooled message has been acknowledged, so its source cannot take it back.
@@ -115,7 +116,7 @@ impl RouteCore {
         // A sender that gets no acknowledgements cannot be notified, but must not stop the route
         // either.
         let may_shed = entry.envelope.may_be_shed();
-        let can_refuse = entry.row == Row::None && (entry.custody.source().is_some() || may_shed);
+        let can_refuse = entry.row == Row::None && (entry.ownership.source().is_some() || may_shed);
         let outcome = match result {
             Ok(()) => Outcome::DeadLettered(cause),
             Err(_) if entry.envelope.is_kept_while_room() => Outcome::Dropped(DropCause::StoreFull),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::engine::call_limit::{
-    CallLimit, CallResult, CallRoom, KeyStanding, OpenCall, TimeoutCause,
+    CallLimit, CallResult, CallRoom, KeyHealth, OpenCall, TimeoutCause,
 };
 use crate::engine::sink::DeliveryId;
 
@@ -30,11 +30,11 @@ impl PendingReplies {
         &mut self,
         id: DeliveryId,
         timeout: Duration,
-        standing: KeyStanding,
+        health: KeyHealth,
         now: Instant,
     ) -> Instant {
         let deadline = now + timeout;
-        let call = self.limit.start(timeout, standing, now);
+        let call = self.limit.start(timeout, health, now);
         self.calls.insert(id, (call, deadline));
         deadline
     }

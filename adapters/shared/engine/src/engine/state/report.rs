@@ -215,7 +215,7 @@ impl RouteCore {
         let entry = &self.entries[index];
         // A held message must not use up its source's window for a whole interval.
         if !entry.is_written_when_held() {
-            if entry.custody.source().is_some() {
+            if entry.ownership.source().is_some() {
                 self.acknowledge(index, AckAction::Acknowledge, Outcome::Accepted, now);
             }
         } else if self.settings.can_spool {

@@ -253,7 +253,7 @@ impl RouteCore {
     pub(super) fn retry(&mut self, index: usize, wait: Option<(WaitCause, Reason)>, now: Instant) {
         let entry = &mut self.entries[index];
         // The source redelivers the message, so a retry would only be a duplicate.
-        if entry.custody.is_recalled() {
+        if entry.ownership.is_recalled() {
             return self.finish(index, Outcome::Unavailable, now);
         }
         entry.failures = entry.failures.max(Failures::Retried);

@@ -13,7 +13,7 @@ use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::WhenSlow;
 use crate::message::outcome::Outcome;
 
-/// How long a route may take no message of a source that [slows down](crate::Patience::WhileMoving).
+/// How long a route may take no message of a source that [slows down](crate::MaxWait::WhileMoving).
 /// The MQTT listener drops QoS 0 after a second, and a path after 0.7 s.
 pub(super) const STARVED_AFTER: Duration = Duration::from_millis(500);
 
@@ -84,7 +84,7 @@ impl Sources {
     pub(super) fn when_slow(&self, entry: &Entry) -> WhenSlow {
         let of_source = |id| self.options(id).when_slow;
         entry
-            .custody
+            .ownership
             .source()
             .map_or(WhenSlow::AsPlanned, of_source)
     }

@@ -35,7 +35,7 @@ impl Entry {
     pub(super) fn may_get_row(&self) -> bool {
         self.row == Row::None
             && self.state != State::DeadLettering
-            && !self.custody.is_recalled()
+            && !self.ownership.is_recalled()
             && self.guarantee().is_kept()
     }
 }
@@ -86,7 +86,7 @@ impl RouteCore {
             is_only_copy: self.settings.spools_only_copies
                 && entry
                     .envelope
-                    .is_fire_and_forget(entry.custody.source().is_some()),
+                    .is_fire_and_forget(entry.ownership.source().is_some()),
             blocks_others: is_draining_source
                 || self.keys.blocks_others(entry)
                 || unanswered.contains(&entry.key),

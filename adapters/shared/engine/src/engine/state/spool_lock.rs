@@ -17,7 +17,7 @@ impl RouteCore {
             let may_be_sent_again = match entry.state {
                 State::Queued | State::Spilling | State::Held => true,
                 State::InFlight { .. } => {
-                    entry.guarantee().resends() && !entry.custody.is_recalled()
+                    entry.guarantee().resends() && !entry.ownership.is_recalled()
                 }
                 State::DeadLettering => false,
             };

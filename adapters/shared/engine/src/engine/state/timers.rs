@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::history::Doubt;
+use super::history::UnconfirmedAttempt;
 use super::{Entry, RouteCore, State};
 use crate::engine::settings::{Lifetime, RouteSettings};
 use crate::message::envelope::earliest;
@@ -154,7 +154,7 @@ impl RouteCore {
         if envelope.is_expired(now) || is_default_expiry || envelope.terms.is_tick {
             self.finish(index, Outcome::Expired, now);
         } else {
-            let reason = if self.entries[index].doubt != Doubt::None {
+            let reason = if self.entries[index].unconfirmed != UnconfirmedAttempt::None {
                 "the message was not confirmed within the route's timeout, but may have arrived"
             } else {
                 "the message was not delivered within the route's timeout"

@@ -1,17 +1,17 @@
 //! Tests of the messages without an acknowledgement that a route keeps by default.
 
 use super::*;
-use crate::Patience;
+use crate::MaxWait;
 
-const IMPATIENT: [Patience; 3] = [Patience::None, Patience::Brief, Patience::WhileMoving];
+const IMPATIENT: [MaxWait; 3] = [MaxWait::None, MaxWait::Brief, MaxWait::WhileMoving];
 /// The messages that fit into the route's memory.
 const BUFFER: u8 = 12;
 
-fn keeping_route(store: Arc<MemoryRouteStore>, patience: Patience) -> Route {
+fn keeping_route(store: Arc<MemoryRouteStore>, max_wait: MaxWait) -> Route {
     Route::with_store(store, |settings| {
-        settings.plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(patience));
+        settings.plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(max_wait));
         settings.spools_only_copies = true;
-        if patience != Patience::Unlimited {
+        if max_wait != MaxWait::Unlimited {
             settings.spool = SpoolPlan::DEFAULT;
         }
         settings.on_unroutable = Unroutable::Filter;
@@ -44,17 +44,17 @@ impl Route {
 
 #[tokio::test(start_paused = true)]
 async fn messages_outlast_an_outage_or_a_pause_and_a_crash() {
-    for patience in IMPATIENT {
+    for max_wait in IMPATIENT {
         for by_pause in [false, true] {
-            let mut route = keeping_route(Arc::default(), patience);
+            let mut route = keeping_route(Arc::default(), max_wait);
             route.set_stopped(true, by_pause);
             route.publish("a", 0..200).await;
-            assert_eq!(route.source.backlog(), 0, "{patience:?}");
+            assert_eq!(route.source.backlog(), 0, "{max_wait:?}");
             sleep(SECOND * 3600).await;
 
             let store = Arc::clone(&route.store);
             drop(route);
-            let mut route = keeping_route(store, patience);
+            let mut route = keeping_route(store, max_wait);
             assert_eq!(route.accept_all().await, Vec::from_iter(0..200));
             assert_eq!(route.rows(), 0);
         }
@@ -63,20 +63,20 @@ async fn messages_outlast_an_outage_or_a_pause_and_a_crash() {
 
 #[tokio::test(start_paused = true)]
 async fn silent_destination_costs_no_message() {
-    for patience in IMPATIENT {
-        let mut route = keeping_route(Arc::default(), patience);
+    for max_wait in IMPATIENT {
+        let mut route = keeping_route(Arc::default(), max_wait);
         route.publish("a", 0..200).await;
         // The MQTT listener would begin to drop messages after a second.
         sleep(SECOND * 7 / 10).await;
         route.acks().await;
-        assert_eq!(route.source.backlog(), 0, "{patience:?}");
+        assert_eq!(route.source.backlog(), 0, "{max_wait:?}");
         assert_eq!(route.accept_all().await, Vec::from_iter(0..200));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn source_that_can_wait_keeps_its_backlog_and_the_route_stores_the_rest() {
-    let mut route = keeping_route(Arc::default(), Patience::Unlimited);
+    let mut route = keeping_route(Arc::default(), MaxWait::Unlimited);
     route.sink.set_state(disconnected());
     route.publish("a", 0..100).await;
     sleep(SECOND).await;
@@ -88,8 +88,8 @@ async fn source_that_can_wait_keeps_its_backlog_and_the_route_stores_the_rest() 
 
 #[tokio::test(start_paused = true)]
 async fn burst_to_a_fast_destination_is_not_written() {
-    for patience in [Patience::Brief, Patience::WhileMoving] {
-        let mut route = keeping_route(Arc::default(), patience);
+    for max_wait in [MaxWait::Brief, MaxWait::WhileMoving] {
+        let mut route = keeping_route(Arc::default(), max_wait);
         for number in 0..100 {
             route.send_at_most_once("a", number);
         }
@@ -99,21 +99,21 @@ async fn burst_to_a_fast_destination_is_not_written() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_destination_slows_only_a_sender_that_can_be_slowed() {
-    for patience in IMPATIENT {
-        let mut route = keeping_route(Arc::default(), patience);
+    for max_wait in IMPATIENT {
+        let mut route = keeping_route(Arc::default(), max_wait);
         for number in 0..200 {
             route.send_at_most_once("a", number);
         }
         let most_rows = route.accept_slowly(200, SECOND / 5).await;
         let is_slowed = most_rows <= u64::from(BUFFER);
-        assert_eq!(is_slowed, patience == Patience::WhileMoving, "{most_rows}");
+        assert_eq!(is_slowed, max_wait == MaxWait::WhileMoving, "{most_rows}");
         assert_eq!(route.engine.counters().delivered, 200);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_message_of_another_topic_passes_the_backlog() {
-    let mut route = keeping_route(Arc::default(), Patience::Brief);
+    let mut route = keeping_route(Arc::default(), MaxWait::Brief);
     route.sink.set_state(disconnected());
     route.publish("readings", 0..200).await;
     route.sink.set_state(ConnectionState::Connected);
@@ -128,11 +128,11 @@ async fn acknowledged_message_of_another_topic_passes_the_backlog() {
 
 #[tokio::test(start_paused = true)]
 async fn half_of_the_spool_is_left_to_acknowledged_messages_also_after_a_restart() {
-    for patience in IMPATIENT {
+    for max_wait in IMPATIENT {
         let store = Arc::<MemoryRouteStore>::default();
         store.set_max_rows(100);
         for numbers in [0..100, 100..200] {
-            let mut route = keeping_route(Arc::clone(&store), patience);
+            let mut route = keeping_route(Arc::clone(&store), max_wait);
             route.sink.set_state(disconnected());
             route.acks().await;
             route.publish("a", numbers).await;
@@ -140,7 +140,7 @@ async fn half_of_the_spool_is_left_to_acknowledged_messages_also_after_a_restart
             assert!(route.engine.counters().dropped.of(DropCause::StoreFull) >= 50);
         }
 
-        let mut route = keeping_route(store, patience);
+        let mut route = keeping_route(store, max_wait);
         route.sink.set_state(disconnected());
         route.send("b", 200..250);
         assert_eq!(route.acks().await.len(), 50);
@@ -160,7 +160,7 @@ async fn half_of_the_spool_is_left_to_acknowledged_messages_also_after_a_restart
 async fn buffer_that_becomes_late_at_once_takes_only_half_of_the_spool() {
     let store = Arc::<MemoryRouteStore>::default();
     store.set_max_rows(12);
-    let mut route = keeping_route(store, Patience::Brief);
+    let mut route = keeping_route(store, MaxWait::Brief);
     route.publish("a", 0..BUFFER).await;
     sleep(SECOND * 3).await;
     assert_eq!(route.rows(), 6);
@@ -171,7 +171,7 @@ async fn buffer_that_becomes_late_at_once_takes_only_half_of_the_spool() {
 async fn message_passes_a_spool_that_others_have_filled() {
     let store = Arc::<MemoryRouteStore>::default();
     store.set_max_rows(50);
-    let mut route = keeping_route(store, Patience::Brief);
+    let mut route = keeping_route(store, MaxWait::Brief);
     route.sink.set_state(disconnected());
     route.send("a", 0..50);
     route.acks().await;
@@ -184,7 +184,7 @@ async fn message_passes_a_spool_that_others_have_filled() {
 async fn message_is_resent_and_dead_lettered_but_never_stops_the_route() {
     for target in [DeadLetterTarget::Store, DeadLetterTarget::Stop] {
         let mut route = Route::new(|settings| {
-            settings.plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(Patience::Brief));
+            settings.plan = DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(MaxWait::Brief));
             settings.spool = SpoolPlan::DEFAULT;
             settings.dead_letter = target;
         });
@@ -213,7 +213,7 @@ async fn writer_of_a_path_keeps_messages_only_for_a_reader_that_would() {
             settings.dead_letter = DeadLetterTarget::Discard;
         });
         let readers = KeepingReaders {
-            patience: Patience::None,
+            max_wait: MaxWait::None,
             keep_dead_letters: true,
         };
         route.sink.set_keeping_readers(is_kept.then_some(readers));
@@ -236,7 +236,7 @@ async fn writer_of_a_path_keeps_messages_only_for_a_reader_that_would() {
 
 #[tokio::test(start_paused = true)]
 async fn client_that_disconnects_while_it_is_slowed_loses_nothing() {
-    let mut route = keeping_route(Arc::default(), Patience::WhileMoving);
+    let mut route = keeping_route(Arc::default(), MaxWait::WhileMoving);
     for number in 0..100 {
         route.send_at_most_once("a", number);
     }
@@ -247,7 +247,7 @@ async fn client_that_disconnects_while_it_is_slowed_loses_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn retried_message_does_not_wait_for_a_subscriber() {
-    let mut route = keeping_route(Arc::default(), Patience::None);
+    let mut route = keeping_route(Arc::default(), MaxWait::None);
     route.publish("a", [1]).await;
     route.complete_next(Outcome::Indeterminate).await;
     route
@@ -257,8 +257,8 @@ async fn retried_message_does_not_wait_for_a_subscriber() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn will_keeps_the_standing_of_an_acknowledged_message() {
-    let mut route = keeping_route(Arc::default(), Patience::WhileMoving);
+async fn will_keeps_the_terms_of_an_acknowledged_message() {
+    let mut route = keeping_route(Arc::default(), MaxWait::WhileMoving);
     let mut will = message("status", 1);
     will.source_mode = SourceMode::Waits;
     route.source.push(None, will);

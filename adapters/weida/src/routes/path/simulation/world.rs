@@ -14,8 +14,8 @@ use weida_engine::engine::{
     SpoolPlan, Unroutable, UnroutableBasis,
 };
 use weida_engine::{
-    AckAction, ConnectionState, Delivery, DeliveryPlan, DropCause, Envelope, Keeps, Outcome,
-    Patience, Refusal, Route, SinkHandle, SourceHandle, SourceKind, SourceMode, Template, Topic,
+    AckAction, ConnectionState, Delivery, DeliveryPlan, DropCause, Envelope, Keeps, MaxWait,
+    Outcome, Refusal, Route, SinkHandle, SourceHandle, SourceKind, SourceMode, Template, Topic,
     WEIDA,
 };
 
@@ -212,7 +212,7 @@ fn route(name: &str, kind: PlanKind, source_type: SourceType, buffer_messages: u
 const fn writer_kind(kind: PlanKind) -> PlanKind {
     let (plan, spool) = match kind.plan.keeps() {
         // Only the readers keep a message by default.
-        Some(Keeps::WhileRoom(Patience::None)) => (DeliveryPlan::AtMostOnce, SpoolPlan::TO_UNBLOCK),
+        Some(Keeps::WhileRoom(MaxWait::None)) => (DeliveryPlan::AtMostOnce, SpoolPlan::TO_UNBLOCK),
         Some(Keeps::WhileRoom(_)) => (DeliveryPlan::AtLeastOnce(Keeps::Acknowledged), kind.spool),
         Some(keeps) => (DeliveryPlan::AtLeastOnce(keeps), kind.spool),
         None => (DeliveryPlan::AtMostOnce, kind.spool),
@@ -311,7 +311,7 @@ impl World {
                     .collect()
             }
             DeliveryPlan::AtMostOnce
-            | DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(Patience::None)) => vec![Live],
+            | DeliveryPlan::AtLeastOnce(Keeps::WhileRoom(MaxWait::None)) => vec![Live],
             _ if kind.spool.while_stopped && kind.spool.takes_late() => vec![Mqtt],
             plan if plan.keeps_all() && random.random_bool(0.5) => vec![Live],
             DeliveryPlan::AtLeastOnce(_) | DeliveryPlan::UntilSent(_) => vec![Queue],
@@ -346,8 +346,8 @@ impl World {
             let name = format!("writer-{index}");
             let mut spec = route(&name, writer_kind(kind), *source_type, buffer);
             spec.settings.unroutable_basis = UnroutableBasis::Readers;
-            if let Some(Keeps::WhileRoom(patience)) = kind.plan.keeps() {
-                spec.patience_at_readers = Some(patience);
+            if let Some(Keeps::WhileRoom(max_wait)) = kind.plan.keeps() {
+                spec.max_wait_at_readers = Some(max_wait);
             }
             writers.push(deploy(spec));
         }

@@ -2,28 +2,28 @@
 
 use rustc_hash::FxHashSet;
 
-use crate::engine::call_limit::KeyStanding;
+use crate::engine::call_limit::KeyHealth;
 
 /// The most keys that are remembered of each kind.
 const MAX_KEYS: usize = 16_384;
 
 /// The results of the last calls. They outlast a key's messages, because the next command for a device
-/// will probably end like the last. Call `refresh_key` after changing a key's standing.
+/// will probably end like the last. Call `refresh_key` after changing a key's health.
 #[derive(Debug, Default)]
-pub(super) struct Standings {
+pub(super) struct KeyHealthTable {
     silent: FxHashSet<u64>,
     answering: FxHashSet<u64>,
 }
 
-impl Standings {
+impl KeyHealthTable {
     #[inline]
-    pub(super) fn of(&self, key: u64) -> KeyStanding {
+    pub(super) fn of(&self, key: u64) -> KeyHealth {
         if self.silent.is_empty() || self.answering.contains(&key) {
-            KeyStanding::Answering
+            KeyHealth::Answering
         } else if self.silent.contains(&key) {
-            KeyStanding::Silent
+            KeyHealth::Silent
         } else {
-            KeyStanding::Untried
+            KeyHealth::Untried
         }
     }
 
