@@ -3,7 +3,7 @@
 //! After a refused batch, the library keeps its producer ID and numbers its records from 0 again,
 //! under a new epoch. It also does so without reporting an error, when it splits a batch. Redpanda
 //! can then take a batch for the copy of one from the old epoch. It confirms it with the offsets of
-//! that one, which lie before those that it has confirmed since.
+//! that one, which it has confirmed before.
 
 use std::collections::HashMap;
 
@@ -41,7 +41,8 @@ impl ConfirmedOffsets {
         let mut errors = Vec::new();
         for (index, result) in results.into_iter().enumerate() {
             match result {
-                Ok(record) if (0..*highest).contains(&record.offset) => {
+                // A broker that reports no offsets answers with 0 or -1 every time.
+                Ok(record) if *highest > 0 && (0..=*highest).contains(&record.offset) => {
                     self.has_repeated = true;
                     let reason = "the broker answered with the offset of an earlier record";
                     errors.push((index, KrafkaError::delivery_timeout(true, reason)));

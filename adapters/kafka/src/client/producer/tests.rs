@@ -104,8 +104,8 @@ async fn confirmation_with_an_earlier_offset_fails_its_record() {
             Some(Outcome::Refused(Refusal::Rejected)),
         ),
         (ErrorCode::None, 2, None),
-        // This batch has the sequence number of the second.
-        (ErrorCode::None, 1, Some(Outcome::Unavailable)),
+        // The broker takes this batch for a copy of the last.
+        (ErrorCode::None, 2, Some(Outcome::Unavailable)),
     ];
     let script = Vec::from_iter(steps.iter().map(|(code, offset, _)| (*code, *offset)));
     let script = Arc::new(Mutex::new(script.into_iter()));
