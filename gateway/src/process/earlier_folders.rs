@@ -61,9 +61,9 @@ struct EarlierFolder {
 /// The gateway would start without the messages of an earlier data folder.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{} has undelivered messages of this gateway, but `gateway.data_dir` is {}, which is {state}; \
-     set `data_dir` to the first folder or move its contents to the second, or rename the first to \
-     start without its messages",
+    "{} has undelivered messages, but `gateway.data_dir` is {}, which is {state}; set `data_dir` \
+     to the first folder or move its contents to the second, or rename the first to start without \
+     its messages. If the first belongs to another configuration file, start that gateway once",
     earlier.display(),
     current.display()
 )]
