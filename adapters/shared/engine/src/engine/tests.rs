@@ -357,6 +357,7 @@ async fn destination_that_closes_at_every_message_is_an_outage() {
         }
         let connections = route.close_at_every_message(SECOND * 600).await;
         assert!(connections < 600, "{connections}");
+        assert_eq!(route.source.progress(), Progress::Stalled);
 
         let recovered_at = Instant::now();
         let arrived = route.accept_all().await;

@@ -10,6 +10,8 @@ pub(super) struct Throttle {
     limiter: Option<RateLimiter>,
     /// When the permit for the next message becomes valid, if it is reserved.
     permit: Option<Instant>,
+    /// The end of the last backoff.
+    paused_until: Option<Instant>,
 }
 
 impl Throttle {
@@ -17,17 +19,23 @@ impl Throttle {
         Self {
             limiter: rate.map(RateLimiter::new),
             permit: None,
+            paused_until: None,
         }
     }
 
-    /// Returns when the reserved permit becomes valid, if that is in the future.
+    /// Returns when the next message may be sent, if that is in the future.
     pub(super) fn wait_until(&self, now: Instant) -> Option<Instant> {
-        self.permit.filter(|at| *at > now)
+        self.permit.max(self.paused_until).filter(|at| *at > now)
+    }
+
+    /// Returns whether the reserved permit is not valid yet.
+    pub(super) fn is_rate_limited(&self, now: Instant) -> bool {
+        self.permit.is_some_and(|at| at > now)
     }
 
     /// Gives no permit before `at`.
     pub(super) fn pause_until(&mut self, at: Instant) {
-        self.permit = self.permit.max(Some(at));
+        self.paused_until = self.paused_until.max(Some(at));
     }
 
     /// Takes the permit for one message. If it is not valid yet, keeps the reservation and returns
