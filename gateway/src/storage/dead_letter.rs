@@ -144,24 +144,33 @@ impl DeadLetterQueue {
         bounds
     }
 
-    /// Returns limits that let the queue grow no further, if it is full together with the dead letters
-    /// that wait for the destination of `dead_letter.to`, in the route with these counters.
+    /// Returns `None` while the route that carries the dead letters to `dead_letter.to`, which has these
+    /// counters, is within their limits. Otherwise returns the limits for those that stay in this queue.
     pub(crate) fn bounds_if_full(
         &self,
-        bounds: DeadLetterBounds,
+        mut bounds: DeadLetterBounds,
         carrier: &Counters,
     ) -> Option<DeadLetterBounds> {
-        let (messages, bytes) = self.counted_size();
         let limits = self.bounds_by_room(bounds);
-        let total_messages = messages as u64 + carrier.queued;
-        let total_bytes = bytes + carrier.queued_bytes + carrier.queued * ROW_OVERHEAD_BYTES;
+        let carried_bytes = carrier.queued_bytes + carrier.queued * ROW_OVERHEAD_BYTES;
         let is_full =
-            total_messages >= limits.max_messages as u64 || total_bytes >= limits.max_bytes;
-        (is_full && carrier.spooled > 0).then_some(DeadLetterBounds {
-            max_messages: messages.clamp(1, limits.max_messages.max(1)),
-            has_default_messages: false,
-            ..bounds
-        })
+            carrier.queued >= limits.max_messages as u64 || carried_bytes >= limits.max_bytes;
+        if !is_full || carrier.spooled == 0 {
+            return None;
+        }
+        // The spool has taken the share of dead letters, so only the minimum of each route is left.
+        let (messages, bytes) = self.counted_size();
+        if bounds.has_default_bytes
+            && let Some(capacity) = self.store.capacity()
+        {
+            bounds.max_bytes = bounds.max_bytes.min(capacity / MIN_ROOM_DIVISOR).max(bytes);
+        }
+        if bounds.has_default_messages {
+            bounds.max_messages = bounds.max_messages.max(messages);
+        }
+        bounds.has_default_bytes = false;
+        bounds.has_default_messages = false;
+        Some(bounds)
     }
 
     /// Raises the default limits for the overflow of queues to what the other dead letters leave of

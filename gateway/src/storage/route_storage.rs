@@ -179,7 +179,7 @@ impl RouteStore for RouteStorage {
             let settings = self.settings.load_full();
             let mut bounds = settings.bounds;
             if let Some(route) = &settings.forward {
-                // The spool of that route counts as dead letters. Beyond their limits, `on_full` applies.
+                // The spool of that route counts as dead letters. Those beyond their limits stay here.
                 let carrier = route.engine().counters();
                 match self.dead_letters.bounds_if_full(bounds, &carrier) {
                     Some(full) => bounds = full,

@@ -319,6 +319,27 @@ async fn dead_letters_of_all_routes_take_half_of_the_store_by_default() {
 }
 
 #[tokio::test]
+async fn dead_letters_beyond_a_full_spool_to_their_destination_keep_the_routes_minimum() {
+    let disk = FaultyStore {
+        max_bytes: Some(356 * 1600),
+        ..FaultyStore::new()
+    };
+    let storage = open(disk.store()).await;
+    for (queued, expected) in [(799, None), (800, Some((10_000, 356 * 100)))] {
+        let carrier = weida_engine::Counters {
+            queued,
+            queued_bytes: queued * 100,
+            spooled: queued,
+            ..Default::default()
+        };
+        let queue = storage.dead_letters();
+        let bounds = queue.bounds_if_full(DeadLetterBounds::default(), &carrier);
+        let limits = bounds.map(|bounds| (bounds.max_messages, bounds.max_bytes));
+        assert_eq!(limits, expected, "{queued}");
+    }
+}
+
+#[tokio::test]
 async fn overflow_of_queues_is_limited_by_the_store_and_the_memory_of_its_index() {
     // A dead letter counts with 356 bytes, and the index has room for 300.
     for (store_rows, has_default_messages, expected) in [
