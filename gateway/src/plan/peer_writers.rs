@@ -17,8 +17,11 @@ use super::{RouteOptions, RouteScope, ends};
 /// subscribe.
 pub(super) fn drafts(drafts: &[RouteDraft], scope: RouteScope<'_>) -> Vec<RouteDraft> {
     let enabled = || drafts.iter().filter(|draft| draft.options.enabled);
-    // A route with `pattern = "pull"` or `"reply"` already receives what peers send.
-    let mut taken: HashSet<&str> = enabled()
+    // A route with `pattern = "pull"` or `"reply"` already receives what peers send. Disabling
+    // the one that feeds durable subscriptions shuts the peers out.
+    let mut taken: HashSet<&str> = drafts
+        .iter()
+        .filter(|route| route.options.enabled || route.has_durable_path())
         .filter(|route| route.source.own_path.is_none())
         .filter_map(|route| route.from.as_ref()?.section.text("weida"))
         .collect();

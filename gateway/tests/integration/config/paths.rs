@@ -365,6 +365,15 @@ fn only_a_rule_that_names_the_path_lets_peers_write() {
     }
 }
 
+#[test]
+fn disabled_route_into_durable_subscriptions_shuts_the_peers_out() {
+    let durable = "weida = '/p', pattern = 'subscriptions'";
+    let routes = with_routes(&[(A, durable), ("weida = '/p', pattern = 'pull'", durable)]);
+    let config = with_peers_at("/p", &routes.replace("'r1'", "'r1'\nenabled = false"));
+    let mut names = config.routes.iter().map(|route| route.route.name.as_str());
+    assert!(names.all(|name| name != "peers@p"));
+}
+
 /// Loads `routes` with a rule that lets peers write to `path`, which may be the wildcard.
 fn with_peers_at(path: &str, routes: &str) -> Config {
     let rule = with_rule(&format!("principals = ['peer:*']\npublish = ['{path}']"));
