@@ -182,6 +182,11 @@ impl Expansion {
         let after_scheme = self.text.split_once("://").map(|(_, rest)| rest);
         let is_in_path = key == "path" || after_scheme.is_some_and(|url| url.contains(['/', '?']));
         let written = format!("${{{name}}}");
+        if is_in_path && let Some(path) = path_in(&value) {
+            let value = path.to_owned();
+            let written = written.clone();
+            self.values.push((Replacement { value, written }, true));
+        }
         self.values
             .push((Replacement { value, written }, is_in_path));
     }
@@ -202,6 +207,16 @@ impl Expansion {
             [plain, escaped]
         })
     }
+}
+
+/// Returns the path in a WebSocket URL or a request target. Errors show it without the rest.
+fn path_in(value: &str) -> Option<&str> {
+    let target = match value.split_once("://") {
+        Some(("ws" | "wss", rest)) => &rest[rest.find('/')?..],
+        Some(_) => return None,
+        None => value,
+    };
+    target.split('?').next()
 }
 
 /// Returns whether the start of a template ends inside a placeholder other than `{meta.NAME}`.
@@ -282,6 +297,17 @@ mod tests {
             assert_eq!(expand(written, StringKind::Text), expected);
             let escaped = escape_variables(written);
             assert_eq!(expand(&escaped, StringKind::Text).0, written);
+        }
+    }
+
+    #[test]
+    fn path_in_a_variable_is_concealed_without_its_host_and_query() {
+        for (key, value) in [("url", "wss://host/T0KEN-42?a"), ("path", "/T0KEN-42?a=b")] {
+            let lookup = |_: &str| Some(value.into());
+            let expansion = Expansion::new(key, "${HOOK}", StringKind::Text, lookup);
+            let _registered = Expansions::new(BTreeMap::from([((0, 0), expansion)]));
+            let shown = conceal::path_variables("host:443/T0KEN-42?a=***");
+            assert!(!shown.contains("T0KEN"), "{shown}");
         }
     }
 
