@@ -114,6 +114,11 @@ impl Folder {
             if let Err(error) = file.write_all(content).and_then(|()| file.sync_data()) {
                 // If this fails too, the next write repairs the file.
                 let _: io::Result<()> = file.set_len(length);
+                // No retry would help at the limit of the file system, such as 4 GiB on FAT32.
+                if error.kind() == io::ErrorKind::FileTooLarge && length > 0 {
+                    self.set_checked(file.metadata()?.ino(), length, false);
+                    continue;
+                }
                 return Err(error.into());
             }
             self.set_checked(file.metadata()?.ino(), length + content.len() as u64, true);
