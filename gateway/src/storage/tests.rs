@@ -326,12 +326,10 @@ async fn dead_letters_beyond_a_full_spool_to_their_destination_keep_the_routes_m
     };
     let storage = open(disk.store()).await;
     for (queued, expected) in [(799, None), (800, Some((10_000, 356 * 100)))] {
-        let carrier = weida_engine::Counters {
-            queued,
-            queued_bytes: queued * 100,
-            spooled: queued,
-            ..Default::default()
-        };
+        let mut carrier = weida_engine::Counters::default();
+        carrier.queued = queued;
+        carrier.queued_bytes = queued * 100;
+        carrier.spooled = queued;
         let queue = storage.dead_letters();
         let bounds = queue.bounds_if_full(DeadLetterBounds::default(), &carrier);
         let limits = bounds.map(|bounds| (bounds.max_messages, bounds.max_bytes));
