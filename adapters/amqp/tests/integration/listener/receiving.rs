@@ -143,7 +143,20 @@ async fn message_that_keeps_killing_its_receiver_is_dead_lettered_alone() {
         drop(receive_all(&harness, payloads, false).await);
         assert!(eventually(|| !harness.route_table.route("out").is_connected(), TIMEOUT).await);
     }
-    let _client = receive_all(&harness, &["2", "3"], true).await;
+    let mut client = receive_all(&harness, &[], false).await;
+    let mut accepted = Vec::new();
+    // A probe can fail with its connection, and the next one then passes it.
+    while !accepted.ends_with(&[b"2".to_vec(), b"3".to_vec()]) {
+        let (id, message) = client.receive().await;
+        if payload(&message) == b"1".as_slice() {
+            drop(client);
+            assert!(eventually(|| !harness.route_table.route("out").is_connected(), TIMEOUT).await);
+            client = receive_all(&harness, &[], false).await;
+        } else {
+            client.settle(id, DeliveryState::Accepted).await;
+            accepted.push(payload(&message).to_vec());
+        }
+    }
     assert!(
         eventually(
             || harness.route_table.route("out").unfinished() == 0,

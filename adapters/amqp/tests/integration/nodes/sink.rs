@@ -381,11 +381,18 @@ async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
         assert_delivered(&mut accept_connection_and_link(&broker).await, payloads).await;
     }
     let mut peer = accept_connection_and_link(&broker).await;
-    accept_delivery(&mut peer, "2").await;
-    assert_delivered(&mut peer, &["1"]).await;
-    drop(peer);
-    let mut peer = accept_connection_and_link(&broker).await;
-    accept_delivery(&mut peer, "3").await;
+    let mut accepted = Vec::new();
+    // A probe can fail with its connection, and the next one then passes it.
+    while !accepted.ends_with(&[b"2".to_vec(), b"3".to_vec()]) {
+        let (link, delivery, message) = peer.next_delivery().await;
+        if payload(&message) == b"1".as_slice() {
+            drop(peer);
+            peer = accept_connection_and_link(&broker).await;
+        } else {
+            peer.settle(link, &delivery, DeliveryState::Accepted).await;
+            accepted.push(payload(&message).to_vec());
+        }
+    }
     assert_all_acknowledged(&mut source).await;
     let [(dead_letter, cause)] = &*harness.route_table.dead_letters() else {
         panic!("{:?}", harness.route_table.dead_letters());

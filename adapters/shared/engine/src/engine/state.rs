@@ -513,7 +513,9 @@ impl RouteCore {
         self.window.start_handover(now);
         self.set_sink(sink, now);
         // The reload may have fixed the cause of a failure, so every key tries again at once.
-        self.keys.release_suspects();
+        while let Some(id) = self.keys.suspects.pop_first() {
+            self.keys.release_suspect(id, now);
+        }
         self.shorten_waits(Duration::ZERO, now);
         self.sources.notify_all();
     }

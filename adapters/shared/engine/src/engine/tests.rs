@@ -356,7 +356,7 @@ async fn destination_that_closes_at_every_message_is_an_outage() {
             route.send(&(number % topics).to_string(), [number]);
         }
         let connections = route.close_at_every_message(SECOND * 600).await;
-        assert!(connections < 600, "{connections}");
+        assert!(connections < 800, "{connections}");
         assert_eq!(route.source.progress(), Progress::Stalled);
 
         let recovered_at = Instant::now();

@@ -183,7 +183,7 @@ impl RouteCore {
             return Progress::Down;
         }
         // Waiting for the rate limit is not a stall of the destination.
-        let has_moved = self.activity.has_moved(now) || self.throttle.is_rate_limited(now);
+        let has_moved = self.activity.has_moved(now) || self.throttle.wait_until(now).is_some();
         if self.is_stopped() || !(self.is_empty() || has_moved) {
             Progress::Stalled
         } else {

@@ -1,7 +1,6 @@
 //! Handles the sink's outcomes: acknowledges, retries or dead-letters each message.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -347,11 +346,7 @@ impl RouteCore {
         }
         self.keys.end_backoff(key);
         self.finish_in_order(index, outcome, now);
-        // If a suspect ends the connection directly after this success, it is poison.
-        if self.evidence.end_trials() {
-            self.keys.release_suspects();
-            self.shorten_waits(Duration::ZERO, now);
-        }
+        self.try_next_suspect(key, now);
     }
 
     /// Interrupts the deliveries of the sinks of all configurations up to `up_to`.

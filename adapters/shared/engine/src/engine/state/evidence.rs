@@ -49,8 +49,8 @@ const CLOSE_AFTER_DENIAL: Duration = Duration::from_millis(500);
 /// failed. [`order`](super::order) restores the order if the first is accepted after all.
 ///
 /// A lost connection does not name its cause either. A message that was in flight at several losses
-/// is a *suspect*, and is sent alone. If the connection still ends, the message waits, and later ones
-/// of its key are sent as probes at once. It is retried directly after any success, and is a *poison
+/// is a *suspect*, and is sent alone. If the connection still ends, the message waits, and a later one
+/// of its key is sent as a probe at once. Each success has one suspect retried, which is a *poison
 /// message* if the connection ends then. A destination that closes at every message is only down.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
@@ -65,8 +65,6 @@ pub(super) struct Evidence {
     faulty_keys: BTreeSet<u64>,
     /// Whether a message has been delivered since the last connection loss.
     has_delivered_since_loss: bool,
-    /// The failures of suspects and their probes since the last delivery.
-    failed_trials: u32,
     /// When the destination last denied a topic.
     denied_at: Option<Instant>,
 }
@@ -276,18 +274,6 @@ impl Evidence {
         } else {
             LossVerdict::NeedsEvidence
         }
-    }
-
-    /// Records a failure of a suspect or its probe, and returns how many there were before it since the
-    /// last delivery.
-    pub(super) const fn record_failed_trial(&mut self) -> u32 {
-        self.failed_trials = self.failed_trials.saturating_add(1);
-        self.failed_trials - 1
-    }
-
-    /// Ends the series of such failures, and returns whether there was one.
-    pub(super) fn end_trials(&mut self) -> bool {
-        std::mem::take(&mut self.failed_trials) > 0
     }
 
     /// Forgets what the uncertain failures have shown, because the destination may have changed.

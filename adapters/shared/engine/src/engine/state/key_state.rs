@@ -62,8 +62,10 @@ pub(super) struct Wait {
     /// The message that is sent next, ahead of the first and regardless of the backoff. See
     /// [`evidence`](super::evidence).
     pub(super) probe: Option<u64>,
-    /// Set if later messages are sent as probes for as long as the backoff lasts.
+    /// Set if a later message is sent as a probe during each round of the backoff.
     pub(super) probes: Option<Probes>,
+    /// Whether the probe of this round has failed.
+    pub(super) has_failed_probe: bool,
     /// Whether the key's messages may be blocking other keys. See
     /// [`head_of_line`](super::head_of_line).
     pub(super) blocks_others: bool,

@@ -83,6 +83,10 @@ type RetryRow = (Option<Instant>, u64);
 pub(super) struct Keys {
     pub(super) table: BTreeMap<u64, Key>,
     pub(super) health: KeyHealthTable,
+    /// The keys whose suspect waits for a success, and some whose suspect is gone.
+    pub(super) suspects: BTreeSet<u64>,
+    /// The last turn that a key has got after its probe had failed too.
+    pub(super) last_trial: Option<Instant>,
     /// Answering keys that can send now and are not [failing](Key::is_failing), by the rank of their
     /// first message.
     pub(super) runnable: BTreeSet<(Rank, u64)>,
@@ -178,15 +182,24 @@ impl Keys {
         })
     }
 
-    /// Lets [`shorten_waits`](RouteCore::shorten_waits) end the waits of suspects too.
-    pub(super) fn release_suspects(&mut self) {
-        for key in self.table.values_mut().filter(|key| key.has_suspect()) {
-            if let Some(wait) = key.state.wait_mut() {
-                wait.cause = WaitCause::ConnectionLost;
-                wait.probe = None;
-                wait.probes = None;
-            }
+    pub(super) fn add_suspect(&mut self, id: u64) {
+        self.suspects.insert(id);
+        if self.suspects.len() > 2 * self.table.len() {
+            self.suspects.retain(|id| self.table.contains_key(id));
         }
+    }
+
+    /// Ends the wait of a key's suspect, and returns whether it has one. The caller refreshes the key.
+    pub(super) fn release_suspect(&mut self, id: u64, now: Instant) -> bool {
+        let key = self.table.get_mut(&id).filter(|key| key.has_suspect());
+        let Some(wait) = key.and_then(|key| key.state.wait_mut()) else {
+            return false;
+        };
+        wait.cause = WaitCause::ConnectionLost;
+        wait.until = now;
+        wait.probe = None;
+        wait.probes = None;
+        true
     }
 
     /// Returns the interval between two ticks as a multiple of [`TICK`](super::timers::TICK).
@@ -314,7 +327,7 @@ impl Key {
         }
     }
 
-    /// Keeps a probe ready for as long as a suspect waits, if the key has a later message.
+    /// Keeps a probe ready while a suspect waits, if the key has a later message.
     fn probe_for_suspect(&mut self, skipped: &VecDeque<u64>, now: Instant) {
         let Some((wait, first)) = self.wait().zip(self.first_seq()) else {
             return;
@@ -323,7 +336,7 @@ impl Key {
             return;
         };
         let probe = match wait.probe {
-            _ if wait.until <= now => None,
+            _ if wait.until <= now || wait.has_failed_probe => None,
             Some(chosen) => Some(chosen),
             None => {
                 let after = |seq| self.seq_after(seq, skipped);

@@ -75,14 +75,6 @@ impl RouteCore {
             };
             return self.finish_with_reason(index, outcome, Some(&reason), now);
         }
-        let is_trial = (was_alone && class == OutcomeClass::Indeterminate)
-            || self.keys.is_probe_for_suspect(entry.key, entry.seq);
-        if is_trial {
-            // While every message ends the connection, the route backs off as in any outage.
-            let failures = self.evidence.record_failed_trial();
-            let delay = backoff_delay(self.settings.backoff, failures, entry.key);
-            self.throttle.pause_until(now + delay);
-        }
         match class {
             OutcomeClass::NoSubscriber => self.handle_no_subscriber(index, outcome, reason, now),
             // Only a shutdown keeps such a message. It is not sent again until the next start.
@@ -278,8 +270,44 @@ impl RouteCore {
         };
         // A single connection loss is no evidence against the destination, so it causes no backoff.
         let is_first_loss = cause == WaitCause::ConnectionLost && losses <= 1;
-        if starts_wait && !is_first_loss && !is_probe {
+        if is_probe {
+            // A probe that has only met the closed connection is repeated on the next one.
+            if cause != WaitCause::Unavailable || self.is_connected() {
+                self.schedule_trial(key_id, now);
+            }
+        } else if starts_wait && !is_first_loss {
             self.start_backoff(index, cause, reason, others_had_consumers, now);
+        }
+    }
+
+    /// Ends the probes of a key for this round, because one has failed like its suspect. That looks like
+    /// an outage, so such keys take turns at the outage's backoff. Other messages do not wait for it.
+    fn schedule_trial(&mut self, key_id: u64, now: Instant) {
+        let keys = &mut self.keys;
+        let key = keys.table.get_mut(&key_id);
+        let Some(wait) = key.and_then(|key| key.state.wait_mut()) else {
+            return;
+        };
+        wait.has_failed_probe = true;
+        let previous = keys.last_trial.map_or(now, |at| at.max(now));
+        let turn = previous + backoff_delay(self.settings.backoff, wait.failures, key_id);
+        if turn < wait.until {
+            wait.until = turn;
+            keys.last_trial = Some(turn);
+        }
+    }
+
+    /// Retries one suspect after a delivery of `key_id`. If it then ends the connection, it is poison.
+    pub(super) fn try_next_suspect(&mut self, key_id: u64, now: Instant) {
+        // The delivery has ended the wait of its own key's suspect.
+        if self.keys.suspects.is_empty() || self.keys.suspects.remove(&key_id) {
+            return;
+        }
+        self.keys.last_trial = None;
+        while let Some(id) = self.keys.suspects.pop_first() {
+            if self.keys.release_suspect(id, now) {
+                return self.refresh_key(id, now);
+            }
         }
     }
 
@@ -332,10 +360,14 @@ impl RouteCore {
             others_had_consumers,
             probe: None,
             probes: sends_probes.then(Probes::default),
+            has_failed_probe: false,
             blocks_others: false,
             unloaded: None,
         };
         key.state.start_wait(wait);
+        if cause == WaitCause::Suspect {
+            self.keys.add_suspect(key_id);
+        }
     }
 }
 

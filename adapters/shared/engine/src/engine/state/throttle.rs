@@ -1,4 +1,4 @@
-//! Applies the rate limit of a route, and its backoff while every message ends the connection.
+//! Applies the rate limit of a route.
 
 use tokio::time::Instant;
 
@@ -10,8 +10,6 @@ pub(super) struct Throttle {
     limiter: Option<RateLimiter>,
     /// When the permit for the next message becomes valid, if it is reserved.
     permit: Option<Instant>,
-    /// The end of the last backoff.
-    paused_until: Option<Instant>,
 }
 
 impl Throttle {
@@ -19,32 +17,22 @@ impl Throttle {
         Self {
             limiter: rate.map(RateLimiter::new),
             permit: None,
-            paused_until: None,
         }
     }
 
-    /// Returns when the next message may be sent, if that is in the future.
+    /// Returns when the reserved permit becomes valid, if that is in the future.
     pub(super) fn wait_until(&self, now: Instant) -> Option<Instant> {
-        self.permit.max(self.paused_until).filter(|at| *at > now)
-    }
-
-    /// Returns whether the reserved permit is not valid yet.
-    pub(super) fn is_rate_limited(&self, now: Instant) -> bool {
-        self.permit.is_some_and(|at| at > now)
-    }
-
-    /// Gives no permit before `at`.
-    pub(super) fn pause_until(&mut self, at: Instant) {
-        self.paused_until = self.paused_until.max(Some(at));
+        self.permit.filter(|at| *at > now)
     }
 
     /// Takes the permit for one message. If it is not valid yet, keeps the reservation and returns
     /// `false`.
     pub(super) fn try_acquire(&mut self, now: Instant) -> bool {
-        if self.permit.is_none() {
-            self.permit = self.limiter.as_mut().map(|limiter| limiter.reserve(now));
-        }
-        if self.wait_until(now).is_some() {
+        let Some(limiter) = &mut self.limiter else {
+            return true;
+        };
+        let valid_at = *self.permit.get_or_insert_with(|| limiter.reserve(now));
+        if valid_at > now {
             return false;
         }
         self.permit = None;
