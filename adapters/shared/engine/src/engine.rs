@@ -50,7 +50,7 @@ use tracing::error;
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::call_limit::{CallLimit, CallResult, CallRoom, KeyHealth, OpenCall, TimeoutCause};
 pub use self::counters::{CauseCounts, Counters};
-pub use self::guarantee::{KeepingReaders, UnroutableBasis};
+pub use self::guarantee::{KeepingReaders, OwnKeys, UnroutableBasis};
 #[cfg(feature = "test-util")]
 pub use self::plan_kind::PlanKind;
 pub use self::rate::Rate;
@@ -68,7 +68,6 @@ pub use self::state::{Progress, Status};
 pub use self::store::{
     DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
-pub use self::terms::OwnKeys;
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
 use crate::message::resync::Resync;

@@ -353,7 +353,7 @@ fn memory_bound_names_what_a_broker_sizes() {
 #[test]
 fn adapters_see_a_change_of_each_key_that_they_use() {
     let spec = |keys| route(QUEUE, TO_PEER, keys).spec;
-    assert_eq!(spec(""), spec("dead_letter.to = 'store'"));
+    assert_eq!(spec(""), spec("dead_letter.max_messages = 5"));
     for keys in [
         "max_in_flight = 256",
         "delivery = 'at-least-once'",

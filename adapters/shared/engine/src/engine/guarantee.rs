@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::envelope::SourceKind;
 use crate::message::policy::Unroutable;
-use crate::message::terms::{Guarantee, Keeps, MaxWait};
+use crate::message::terms::{Guarantee, Keeps, MaxWait, Terms};
 
 /// What the readers of a path do with the messages that its writer only passes on, if any of them
 /// [keeps](Keeps::WhileRoom) those.
@@ -122,5 +122,43 @@ impl UnroutableBasis {
             (Self::Readers, Queue) => Unroutable::DeadLetter,
             (Self::Readers, Log) => Unroutable::Drop,
         }
+    }
+}
+
+/// What a route's own table says, apart from its source and the writers of its path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OwnKeys {
+    /// The most that the destination, `delivery`, `overflow` and `ack_on` allow.
+    pub max_guarantee: Guarantee,
+    /// The default of `on_unroutable`, or `None` if the table has that key.
+    pub default_unroutable: Option<(Unroutable, UnroutableBasis)>,
+    /// Whether the table has `dead_letter.to`.
+    pub has_dead_letter: bool,
+    /// Whether the table has `ordering`.
+    pub has_ordering: bool,
+}
+
+impl OwnKeys {
+    /// A table that has every key, so that the route's plan alone decides.
+    pub const ALL: Self = Self {
+        max_guarantee: Guarantee::AtMostOnce,
+        default_unroutable: None,
+        has_dead_letter: true,
+        has_ordering: true,
+    };
+
+    /// A table without any of these keys, whose destination confirms messages.
+    pub const NONE: Self = Self {
+        max_guarantee: Guarantee::AtLeastOnce,
+        default_unroutable: Some((Unroutable::Retry, UnroutableBasis::Subscribers)),
+        has_dead_letter: false,
+        has_ordering: false,
+    };
+
+    /// Returns the guarantee that a message with these terms has in the route, whatever its plan is.
+    #[must_use]
+    pub fn min_guarantee(&self, terms: &Terms) -> Option<Guarantee> {
+        let guarantee = terms.lasting_guarantee()?.min(self.max_guarantee);
+        guarantee.is_kept().then_some(guarantee)
     }
 }

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::guarantee::{DeliveryPlan, UnroutableBasis};
+use super::guarantee::{DeliveryPlan, OwnKeys, UnroutableBasis};
 use super::rate::Rate;
-use super::terms::OwnKeys;
 use crate::message::envelope::{Envelope, SourceKind};
 pub use crate::message::policy::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use crate::message::terms::{Guarantee, Keeps};

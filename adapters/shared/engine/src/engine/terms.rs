@@ -13,44 +13,6 @@ use crate::message::envelope::{Envelope, SourceKind};
 use crate::message::policy::{DeadLetterTarget, Ordering, Overflow, Unroutable};
 use crate::message::terms::{Guarantee, Keeps, MaxWait, Terms};
 
-/// What a route's own table says, apart from its source and the writers of its path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OwnKeys {
-    /// The most that the destination, `delivery`, `overflow` and `ack_on` allow.
-    pub max_guarantee: Guarantee,
-    /// The default of `on_unroutable`, or `None` if the table has that key.
-    pub default_unroutable: Option<(Unroutable, UnroutableBasis)>,
-    /// Whether the table has `dead_letter.to`.
-    pub has_dead_letter: bool,
-    /// Whether the table has `ordering`.
-    pub has_ordering: bool,
-}
-
-impl OwnKeys {
-    /// A table that has every key, so that the route's plan alone decides.
-    pub const ALL: Self = Self {
-        max_guarantee: Guarantee::AtMostOnce,
-        default_unroutable: None,
-        has_dead_letter: true,
-        has_ordering: true,
-    };
-
-    /// A table without any of these keys, whose destination confirms messages.
-    pub const NONE: Self = Self {
-        max_guarantee: Guarantee::AtLeastOnce,
-        default_unroutable: Some((Unroutable::Retry, UnroutableBasis::Subscribers)),
-        has_dead_letter: false,
-        has_ordering: false,
-    };
-
-    /// Returns the guarantee that a message with these terms has in the route, whatever its plan is.
-    #[must_use]
-    pub fn min_guarantee(&self, terms: &Terms) -> Option<Guarantee> {
-        let guarantee = terms.lasting_guarantee()?.min(self.max_guarantee);
-        guarantee.is_kept().then_some(guarantee)
-    }
-}
-
 impl RouteSettings {
     /// Gives its terms to a one-way message that enters the route. `has_tag` is whether the source
     /// asks for its outcome.
@@ -123,12 +85,12 @@ impl RouteSettings {
             if discards && had_dead_letters && !keys.has_dead_letter {
                 terms.dead_letter = DeadLetterTarget::Store;
             }
-            if !keys.has_ordering {
-                terms.min_ordering = before.from_writer.unwrap_or_default().ordering;
-            }
             if let Some(default) = keys.default_unroutable {
                 unroutable = safest_unroutable(unroutable, default, &before);
             }
+        }
+        if terms.guarantee.is_kept() && !keys.has_ordering {
+            terms.min_ordering = before.from_writer.unwrap_or_default().ordering;
         }
 
         let (policy, basis) = unroutable;

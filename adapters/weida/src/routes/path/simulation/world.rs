@@ -270,7 +270,7 @@ fn reader(
     spec.spools_for_other_readers = fault != Some(Fault::ReaderNeverSpools);
     spec.settings.own_keys = OwnKeys {
         max_guarantee: own_kind.plan.best(),
-        default_unroutable: None,
+        default_unroutable: Some((own_kind.on_unroutable, spec.settings.unroutable_basis)),
         ..OwnKeys::NONE
     };
     if setup.has_several_writers && kind.plan == DeliveryPlan::AtMostOnce {
