@@ -63,9 +63,9 @@ impl Destination {
             preview.name = mask(name.unwrap_or(STAND_IN));
             preview.request = masked.and_then(|masked| masked.request.as_deref().map(mask));
         }
-        let conceal = |text: &str| conceal::path_variables(text).into_owned();
-        preview.name = conceal(&preview.name);
-        preview.request = preview.request.as_deref().map(conceal);
+        for text in std::iter::once(&mut preview.name).chain(&mut preview.request) {
+            *text = conceal::path_variables(text).into_owned();
+        }
         Ok(preview)
     }
 

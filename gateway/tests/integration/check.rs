@@ -180,7 +180,12 @@ fn check_says_where_messages_wait_and_how_many_bytes_fit() {
     for (from, keys, expected) in [
         // The temporary folder may be on a disk or on tmpfs.
         (topic, "", "(up to 9.2 MiB for all routes)"),
-        ("from.listener = 'web'", web, "requests get the status 503"),
+        ("from.listener = 'web'", web, "wait in the spool"),
+        (
+            "from.listener = 'web'\noverflow = 'block'",
+            web,
+            "requests get the status 503",
+        ),
         (topic, "overflow = 'block'", "may discard them"),
         (
             "from = { broker = 'rabbit', queue = 'in' }",

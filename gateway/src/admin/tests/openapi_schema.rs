@@ -243,8 +243,10 @@ async fn responses_match_the_openapi_description() {
                 let (code, head, json) = send_request(stream, &method, target, bearer, body);
                 let content = operation["responses"][code.to_string()]["content"].as_object();
                 let content = content.unwrap_or_else(|| panic!("{method} {path}: {code}"));
-                let (kind, content) = content.iter().next().unwrap();
-                assert!(head.contains(kind.as_str()), "{method} {path}: {head}");
+                let found = content
+                    .iter()
+                    .find(|(kind, _)| head.contains(kind.as_str()));
+                let (kind, content) = found.unwrap_or_else(|| panic!("{method} {path}: {head}"));
                 if kind.contains("json") {
                     let result = validate(&document, &content["schema"], &json, "");
                     result.unwrap_or_else(|mismatch| panic!("{method} {path}{mismatch}"));

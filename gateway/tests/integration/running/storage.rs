@@ -326,19 +326,17 @@ fn start_with_dead_letter_broker() -> (BlockingGateway, TcpListener, TcpListener
 }
 
 #[test]
-fn forwarded_dead_letter_is_acknowledged_only_after_its_destination_is_back() {
+fn forwarded_dead_letter_waits_in_the_spool_until_its_destination_is_back() {
     let (gateway, socket, dead) = start_with_dead_letter_broker();
     let mut broker = accept_mqtt(&socket);
     let mut client = gateway.client("a");
     client.publish();
     ack_publish(&mut broker, "t", NOT_AUTHORIZED);
-    wait_until(|| gateway.get("routes/out.dead")["received"] == 1);
-    // A PUBACK would arrive before the PINGRESP.
-    client.ping();
+    client.receive(0x40);
+    assert_eq!(gateway.get("routes/out.dead")["received"], 1);
 
     // The first connection ends with the dead letter in flight.
     accept_mqtt(&dead).receive(0x32);
-    client.ping();
     let mut dead = accept_mqtt(&dead);
     let dead_letter = ack_publish(&mut dead, "d/t", SUCCESS)
         .escape_ascii()
@@ -347,7 +345,6 @@ fn forwarded_dead_letter_is_acknowledged_only_after_its_destination_is_back() {
         dead_letter.contains("weida-reason") && dead_letter.ends_with('x'),
         "{dead_letter}"
     );
-    client.receive(0x40);
     assert_eq!(gateway.get("routes/out")["dead_lettered"], 1);
     assert_eq!(gateway.get("deadletters")["items"], serde_json::json!([]));
 }

@@ -145,7 +145,7 @@ pub(super) async fn expect_contents(builder: GatewayBuilder) {
     }
     builder.stdout_of("store verify");
     let config = fs::read_to_string(builder.path("gateway.toml")).unwrap();
-    builder.edit(ABSENT_SERVER, &server.address("web").await.to_string());
+    builder.edit(ABSENT_SERVER, &server.address("web").await);
     let mut gateway = builder.start().await;
 
     assert_eq!(posted.acknowledge_next("jobs").await, "page");
