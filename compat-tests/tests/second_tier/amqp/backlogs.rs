@@ -1,11 +1,12 @@
 //! Where the backlog of a queue waits while the destination takes nothing.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use weida_compat_tests::peers::rabbit::Rabbit;
 use weida_testkit::{Gateway, eventually_some, free_port, wait_for};
 
