@@ -18,12 +18,15 @@ use weida_testkit::{Gateway, GatewayBuilder};
 use self::support::{copy_folder, files, kill};
 
 /// The saved folders, with a digest of their files.
-const SAVED: [(&str, Contents, &str); 5] = [
+const SAVED: [(&str, Contents, &str); 8] = [
     ("0.2.0", Contents::Stopped, "6f63d9c43f12e0c7"),
     ("0.2.0", Contents::Crashed, "2339892d5c4174a1"),
     ("0.3.0", Contents::Stopped, "bb4074193e8bdfb7"),
     ("0.3.0", Contents::Crashed, "d5fdf9b6b5921444"),
     ("0.3.0", Contents::Backlogs, "2a13f8c0355b11e4"),
+    ("format-5", Contents::Stopped, "59f1d47828eda029"),
+    ("format-5", Contents::Crashed, "697089a23e37ce71"),
+    ("format-5", Contents::Backlogs, "f7913b1a7f1cbdba"),
 ];
 
 /// What a folder holds.
@@ -142,6 +145,8 @@ async fn upgrade_keeps_everything_and_a_backup_undoes_it() {
         let saved = contents.saved_folder(release["version"].as_str().unwrap());
         if std::env::var_os("WEIDA_SAVE_DATA_FOLDERS").is_some() && !saved.exists() {
             copy_folder(folder, &saved);
+            // That file has the paths of the temporary folder.
+            std::fs::remove_file(saved.join("data/last-use")).unwrap();
         }
         released(folder).stdout_of("store backup before");
 

@@ -9,8 +9,11 @@ use super::super::source::KindRow;
 use super::*;
 
 /// The number of variants that each released format has of the enums in [`variant_counts`].
-const RELEASED_VARIANTS: &[(u64, [usize; 7])] =
-    &[(3, [3, 6, 4, 4, 3, 3, 3]), (4, [3, 8, 4, 4, 3, 3, 3])];
+const RELEASED_VARIANTS: &[(u64, [usize; 7])] = &[
+    (3, [3, 6, 4, 4, 3, 3, 3]),
+    (4, [3, 8, 4, 4, 3, 3, 3]),
+    (5, [3, 9, 4, 4, 3, 3, 3]),
+];
 
 fn variant_counts() -> [usize; 7] {
     [
