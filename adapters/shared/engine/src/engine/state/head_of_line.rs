@@ -186,6 +186,7 @@ mod tests {
             others_had_consumers: false,
             probe: None,
             probes: None,
+            failed_seq: 0,
             has_failed_probe: false,
             blocks_others: false,
             unloaded: None,

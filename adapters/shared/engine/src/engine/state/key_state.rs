@@ -64,6 +64,8 @@ pub(super) struct Wait {
     pub(super) probe: Option<u64>,
     /// Set if a later message is sent as a probe during each round of the backoff.
     pub(super) probes: Option<Probes>,
+    /// The message whose failure has started this round.
+    pub(super) failed_seq: u64,
     /// Whether the probe of this round has failed.
     pub(super) has_failed_probe: bool,
     /// Whether the key's messages may be blocking other keys. See

@@ -335,6 +335,10 @@ impl Key {
         let Some(mut probes) = wait.probes else {
             return;
         };
+        // The suspect has expired or was dropped, and the next message has not earned its backoff.
+        if first > wait.failed_seq {
+            return self.state.end_wait();
+        }
         let probe = match wait.probe {
             _ if wait.until <= now || wait.has_failed_probe => None,
             Some(chosen) => Some(chosen),

@@ -360,6 +360,7 @@ impl RouteCore {
             others_had_consumers,
             probe: None,
             probes: sends_probes.then(Probes::default),
+            failed_seq: entry.seq,
             has_failed_probe: false,
             blocks_others: false,
             unloaded: None,
