@@ -52,7 +52,7 @@ const TICK: Duration = Duration::from_secs(1);
 const CREDIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping endpoint waits for the reports of the messages that it has sent.
 const STOP_GRACE: Duration = Duration::from_millis(100);
-/// How long an endpoint that is no longer wanted goes on with the messages that have arrived.
+/// How long a replaced or removed endpoint keeps processing the messages that have arrived.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// One SUBSCRIBE of a peer.

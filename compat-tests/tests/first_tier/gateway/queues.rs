@@ -273,7 +273,7 @@ async fn stopped_worker_ends_its_whole_job_which_has_the_whole_payload() {
     const BYTES: usize = 200_000;
     let (gateway, url) = gateway("listener = 'mqtt', topic = '#'").await;
     producer(&url).await.send(vec![b'x'; BYTES]).await.unwrap();
-    // A child of the job's shell reads the payload only when it is told to stop.
+    // A child of the job's shell reads the payload only after it receives a signal.
     let script =
         r#"sh -c 'trap "wc -c; exit 0" TERM; echo started $$; while :; do sleep 1; done'; :"#;
     for signal in ["TERM", "KILL"] {

@@ -335,7 +335,7 @@ impl Key {
         let Some(mut probes) = wait.probes else {
             return;
         };
-        // The suspect has expired or was dropped, and the next message has not earned its backoff.
+        // The suspect has expired or was dropped, and its backoff does not apply to the next message.
         if first > wait.failed_seq {
             return self.state.end_wait();
         }
