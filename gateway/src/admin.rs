@@ -53,9 +53,22 @@ use weida_engine::{Reason, remedy};
 use weida_net::ServerTls;
 
 pub use self::access::AccessControl;
-pub(crate) use self::handlers::dry_run::TestMessage;
-pub(crate) use self::handlers::process::Status;
 pub use self::openapi::description;
+
+// The commands read the API through these types. Those that `summary` reduces have defaults.
+pub(crate) use self::handlers::{
+    bans::Disconnected,
+    brokers::BrokerInfo,
+    dry_run::{TestMessage, TestResult},
+    listeners::BoundView,
+    paths::PathView,
+    probes::Readiness,
+    process::{ConfigView, ReloadResponse, Status},
+    routes::RouteView,
+    sessions::EndedSessions,
+    tap::TapLine,
+};
+pub(crate) use self::paging::Page;
 
 use self::handlers::{
     bans, brokers, dead_letter, events, history, listeners, peers, probes, process, publish,

@@ -15,6 +15,7 @@ mod demo;
 mod draft;
 mod exit;
 mod file_changes;
+mod help;
 mod http;
 mod identity;
 mod idle;
@@ -48,7 +49,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory as _, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 pub use self::exit::Exit;
 use crate::config::{
@@ -142,7 +143,7 @@ enum Command {
     Spool(spool::Arguments),
     /// Inspect, verify, repair, back up or restore the store.
     Store(store::Arguments),
-    /// List or end the client sessions of a running gateway.
+    /// List, end or delete the client sessions of a running gateway.
     Sessions(sessions::Arguments),
     /// List the sites of a hub and the unknown keys that have called, or add or remove a site.
     Sites(sites::Arguments),
@@ -153,8 +154,7 @@ enum Command {
     Cluster(cluster_command::Arguments),
     /// Reload the configuration of a running gateway.
     Reload(reload::Arguments),
-    /// Make a running gateway leave its work to others and deliver what it holds, before you remove
-    /// it.
+    /// Make a gateway deliver what it holds and leave the rest to others, to remove it.
     Retire(retire::Arguments),
     /// Wait for SIGTERM, to keep a container running while you restore or repair its store.
     Idle,
@@ -176,7 +176,9 @@ pub fn main() -> ExitCode {
     if let Some(code) = version::handle(std::env::args_os().skip(1)) {
         return ExitCode::from(code);
     }
-    let Arguments { global, command } = Arguments::parse();
+    let matches = help::grouped(Arguments::command()).get_matches();
+    let Arguments { global, command } =
+        Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     global.configure_hints();
     let result = match command {
         Command::Run(run) => run::run(&global, &run),

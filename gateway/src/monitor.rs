@@ -26,6 +26,7 @@ mod sessions;
 mod site_health;
 mod store_full;
 mod unmatched;
+mod unmatched_topics;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -68,11 +69,12 @@ pub(crate) use self::refusals::RecentRefusals;
 pub use self::rejections::{RejectionEntry, RejectionLog};
 pub use self::reloads::ReloadStatus;
 pub use self::requests::RequestMetrics;
-pub(crate) use self::retirement::RetirementStatus;
+pub(crate) use self::retirement::{RemainingWork, RetirementState, RetirementStatus};
 pub use self::samples::{LastError, Monitor};
 pub(crate) use self::session_pages::SessionOrder;
 pub use self::sessions::SessionInfo;
 pub(crate) use self::unmatched::Unmatched;
+pub(crate) use self::unmatched_topics::UnmatchedTopic;
 
 /// How long the event loop counts as alive after its last tick.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -20,6 +20,7 @@ mod ends;
 mod expressions;
 pub(crate) mod graph;
 mod guarantee;
+mod labels;
 mod otherwise;
 mod outer_guarantees;
 mod paths;

@@ -230,7 +230,6 @@ struct RuleFilter {
     route_tracer: RouteTracer,
     destination: Arc<Destination>,
     taps: Arc<RouteTaps>,
-    stats: Arc<RouteStats>,
 }
 
 impl RuleFilter {
@@ -319,7 +318,6 @@ impl RouteFilter for RuleFilter {
     }
 
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
-        self.stats.received_topics.offer(envelope.topic.as_str());
         let span = self.route_tracer.start_spans(envelope);
         self.taps.observe(&self.destination, envelope, span)
     }
@@ -398,7 +396,6 @@ impl RouteHandle {
             route_tracer,
             destination: Arc::new(Destination::new(config)),
             taps: Arc::clone(&shared.taps),
-            stats: Arc::clone(&shared.stats),
         }));
         if let Some(storage) = &shared.storage {
             storage.configure(StorageSettings {

@@ -24,7 +24,7 @@ pub(crate) struct Paging {
 }
 
 /// One page of a list.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Page<T> {
     /// Items on this page.
     pub(crate) items: Vec<T>,

@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 use utoipa::ToSchema;
 use weida_engine::config::Diagnostic;
@@ -10,21 +10,20 @@ use weida_engine::config::Diagnostic;
 use crate::monitor::DiagnosticSchema;
 
 /// An error response (`application/problem+json`).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Problem {
     /// Short summary of the error.
-    title: String,
+    pub(crate) title: String,
     /// HTTP status code.
-    status: u16,
+    pub(crate) status: u16,
     /// Machine-readable error code.
-    code: String,
+    pub(crate) code: String,
     /// Details of this occurrence.
     #[serde(skip_serializing_if = "Option::is_none")]
-    detail: Option<String>,
+    pub(crate) detail: Option<String>,
     /// Configuration errors, if a configuration was rejected.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<DiagnosticSchema>)]
-    errors: Vec<Diagnostic>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) errors: Vec<DiagnosticSchema>,
 }
 
 impl Problem {
@@ -44,7 +43,7 @@ impl Problem {
     }
 
     pub(crate) fn with_errors(mut self, errors: Vec<Diagnostic>) -> Self {
-        self.errors = errors;
+        self.errors = errors.into_iter().map(Into::into).collect();
         self
     }
 

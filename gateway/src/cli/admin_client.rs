@@ -9,7 +9,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use weida_engine::adapter::members::GatewayRole;
 use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 use zeroize::Zeroizing;
@@ -17,9 +20,11 @@ use zeroize::Zeroizing;
 use super::http::{self, AdminEndpoint, Headers, HttpError, HttpResponse, Method, TlsFiles};
 use super::ports::reachable;
 use super::{CONNECTION_OPTIONS, Exit, GlobalArgs, config_input, serving, terminal};
-use crate::admin::recipient;
+use crate::admin::problem::Problem;
+use crate::admin::{Page, Status, recipient};
 use crate::config::{AdminLocation, admin_location};
 use crate::hints;
+use crate::monitor::ClusterView;
 
 /// The arguments that select a gateway.
 #[derive(Debug, Default, Args)]
@@ -179,74 +184,113 @@ impl AdminClient {
 
     /// Returns the JSON response to a request.
     pub(super) fn json(&self, method: Method<'_>, path: &str) -> Result<Value, Exit> {
-        let result = self.try_json(method, path)?;
-        result.map_err(|problem| report_problem(&problem))
+        self.call(method, path)
     }
 
-    /// Returns the JSON response to a request, or the problem document, which it does not print.
-    pub(super) fn try_json(
+    /// Returns the response to a request, as one of the API's types. Only a command that prints the
+    /// response unchanged reads it as a [`Value`].
+    pub(super) fn call<T: DeserializeOwned>(
         &self,
         method: Method<'_>,
         path: &str,
-    ) -> Result<Result<Value, Value>, Exit> {
+    ) -> Result<T, Exit> {
+        let result = self.try_call(method, path)?;
+        result.map_err(|problem| report_problem(&problem))
+    }
+
+    /// Returns the response to a request, or the problem document, which it does not print.
+    pub(super) fn try_call<T: DeserializeOwned>(
+        &self,
+        method: Method<'_>,
+        path: &str,
+    ) -> Result<Result<T, Problem>, Exit> {
         let response = self
             .request(method, path)
             .map_err(|error| self.report_unreachable(&error))?;
-        match (
-            response.status,
-            serde_json::from_str::<Value>(&response.body),
-        ) {
-            (200..300, Ok(json)) => Ok(Ok(json)),
-            (_, Ok(problem)) if problem["code"].is_string() => Ok(Err(problem)),
-            _ => Err(self.report_status(&response)),
+        if (200..300).contains(&response.status) {
+            return self.parse(&response).map(Ok);
         }
+        let problem = serde_json::from_str(&response.body);
+        problem.map(Err).map_err(|_| self.report_status(&response))
     }
 
-    /// Passes each line of a stream of JSON lines to `on_line`, until that breaks.
-    pub(super) fn json_lines<T>(
+    /// Parses the body of a response.
+    pub(super) fn parse<T: DeserializeOwned>(&self, response: &HttpResponse) -> Result<T, Exit> {
+        serde_json::from_str(&response.body).map_err(|error| {
+            terminal::fail_with(format!(
+                "cannot read the response of {} ({}): check that it is the admin address of a \
+                 weida-gateway of this version",
+                self.endpoint,
+                escape(&error.to_string())
+            ))
+        })
+    }
+
+    /// Passes each line of a stream of JSON lines to `on_line`, until that breaks. It skips lines of an
+    /// unknown kind.
+    pub(super) fn json_lines<L: DeserializeOwned, T>(
         &self,
         path: &str,
-        mut on_line: impl FnMut(&Value) -> ControlFlow<T>,
+        mut on_line: impl FnMut(L) -> ControlFlow<T>,
     ) -> Result<T, Exit> {
-        let parse = |line: &[u8]| on_line(&serde_json::from_slice(line).unwrap_or_default());
+        let parse = |line: &[u8]| match serde_json::from_slice(line) {
+            Ok(line) => on_line(line),
+            Err(_) => ControlFlow::Continue(()),
+        };
         let result = http::read_lines(&self.endpoint, path, self.headers(), parse)
             .map_err(|error| self.report_unreachable(&error))?;
-        result.map_err(
-            |response| match serde_json::from_str::<Value>(&response.body) {
-                Ok(problem) if problem["code"].is_string() => report_problem(&problem),
-                _ => self.report_status(&response),
-            },
-        )
+        result.map_err(|response| match serde_json::from_str(&response.body) {
+            Ok(problem) => report_problem(&problem),
+            Err(_) => self.report_status(&response),
+        })
     }
 
     /// Returns all items of a paginated list. `filter` is empty or starts with `&`.
-    pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, Exit> {
+    pub(super) fn all_pages<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        filter: &str,
+    ) -> Result<Vec<T>, Exit> {
         let mut items = Vec::new();
-        self.for_each_page(path, filter, |page| items.extend_from_slice(page))?;
+        self.visit_pages(path, filter, |page: Vec<T>| items.extend(page))?;
         Ok(items)
     }
 
-    /// Like [`all_pages`](Self::all_pages), for a list that may not fit into memory. Only the page of
-    /// an empty list is empty.
+    /// Prints a paginated list as the field `name` of a JSON object, with every field of its items.
+    pub(super) fn print_json_list(&self, name: &str, path: &str) -> Result<Exit, Exit> {
+        let items: Vec<Value> = self.all_pages(path, "")?;
+        Ok(terminal::out(json!({ "schema": 1, name: items })))
+    }
+
     pub(super) fn for_each_page(
         &self,
         path: &str,
         filter: &str,
         mut visit: impl FnMut(&[Value]),
     ) -> Result<(), Exit> {
+        self.visit_pages(path, filter, |page: Vec<Value>| visit(&page))
+    }
+
+    /// Like [`all_pages`](Self::all_pages), for a list that may not fit into memory. Only the page of
+    /// an empty list is empty.
+    pub(super) fn visit_pages<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        filter: &str,
+        mut visit: impl FnMut(Vec<T>),
+    ) -> Result<(), Exit> {
         let mut cursor = String::new();
         let mut is_empty = true;
         loop {
             let path = format!("{path}?limit=1000{filter}{cursor}");
-            let page = self.json(Method::Get, &path)?;
-            let items = as_array(&page["items"]);
-            if !items.is_empty() {
+            let page: Page<T> = self.call(Method::Get, &path)?;
+            if !page.items.is_empty() {
                 is_empty = false;
-                visit(items);
+                visit(page.items);
             }
-            match page["cursor"].as_str() {
-                Some(next) => cursor = format!("&cursor={}", percent_encode(next)),
-                None if is_empty => return self.reject_standby().map(|()| visit(&[])),
+            match page.cursor {
+                Some(next) => cursor = format!("&cursor={}", percent_encode(&next)),
+                None if is_empty => return self.reject_standby().map(|()| visit(Vec::new())),
                 None => return Ok(()),
             }
         }
@@ -254,29 +298,36 @@ impl AdminClient {
 
     /// Returns the JSON at `path`, or null if the request fails.
     pub(super) fn peek(&self, path: &str) -> Value {
-        let response = self.get(path).ok();
-        let json = response.and_then(|response| serde_json::from_str(&response.body).ok());
-        json.unwrap_or_default()
+        self.try_get(path).unwrap_or_default()
     }
 
-    fn status(&self) -> Value {
-        self.peek("/api/v1/status")
+    /// Returns the resource at `path`, or `None` if the request fails. It prints nothing.
+    pub(super) fn try_get<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
+        let response = self.get(path).ok()?;
+        if response.status != 200 {
+            return None;
+        }
+        serde_json::from_str(&response.body).ok()
+    }
+
+    /// Returns the gateway's cluster if it is a standby there.
+    fn cluster_of_standby(&self) -> Option<ClusterView> {
+        let cluster = self.try_get::<Status>("/api/v1/status")?.cluster;
+        cluster.filter(|cluster| cluster.role == GatewayRole::Standby)
     }
 
     pub(super) fn is_standby(&self) -> bool {
-        self.status()["cluster"]["role"] == "standby"
+        self.cluster_of_standby().is_some()
     }
 
     /// Fails if the gateway is running as a standby, whose lists are empty.
     fn reject_standby(&self) -> Result<(), Exit> {
-        let status = self.status();
-        let cluster = &status["cluster"];
-        if cluster["role"] != "standby" {
+        let Some(cluster) = self.cluster_of_standby() else {
             return Ok(());
-        }
-        let advice = match sanitize(&cluster["active"]) {
-            active if active.is_empty() => format!("see `{}`", hints::command("cluster status")),
-            active => format!("run the command on the active gateway, {active}"),
+        };
+        let advice = match cluster.active {
+            None => format!("see `{}`", hints::command("cluster status")),
+            Some(active) => format!("run the command on the active gateway, {}", escape(&active)),
         };
         Err(terminal::fail_with(format!(
             "this gateway is a standby; {advice}"
@@ -331,29 +382,27 @@ impl AdminClient {
 }
 
 /// Prints a problem document with its diagnostics, and returns the exit code.
-pub(super) fn report_problem(problem: &Value) -> Exit {
-    for diagnostic in as_array(&problem["errors"]) {
-        let [file, severity, code, message, help] =
-            ["file", "severity", "code", "message", "help"].map(|key| sanitize(&diagnostic[key]));
-        let position = match diagnostic["line"].as_u64() {
-            _ if file.is_empty() => file,
-            None | Some(0) => format!("{file}: "),
-            Some(line) => format!("{file}:{line}:{}: ", diagnostic["col"]),
+pub(super) fn report_problem(problem: &Problem) -> Exit {
+    for error in &problem.errors {
+        let position = match (&*error.file, error.line) {
+            ("", _) => String::new(),
+            (file, 0) => format!("{file}: "),
+            (file, line) => format!("{file}:{line}:{}: ", error.col),
         };
-        terminal::note(format!("{position}{severity}[{code}]: {message}"));
-        if !help.is_empty() {
+        terminal::note(escape(&format!(
+            "{position}{}[{}]: {}",
+            error.severity, error.code, error.message
+        )));
+        if !error.help.is_empty() {
+            let help = escape(&error.help);
             terminal::note(format!("   = help: {}", hints::complete(&help)));
         }
     }
-    match (sanitize(&problem["title"]), sanitize(&problem["detail"])) {
-        (title, detail) if detail.is_empty() => terminal::fail_with(title),
-        (title, detail) => terminal::fail_with(format!("{title}: {detail}")),
-    }
-}
-
-/// Returns the items of a JSON array, or none for any other value.
-pub(super) fn as_array(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
+    let title = &problem.title;
+    terminal::fail_with(match problem.detail.as_deref() {
+        None | Some("") => escape(title),
+        Some(detail) => escape(&format!("{title}: {detail}")),
+    })
 }
 
 /// Returns a JSON string with escapes for the characters that a terminal would interpret.
@@ -361,11 +410,22 @@ pub(super) fn sanitize(value: &Value) -> String {
     escape(value.as_str().unwrap_or_default())
 }
 
-/// Returns the principal at `key` of a session or ban, with the name of a site in place of its key.
-pub(super) fn principal(item: &Value, key: &str) -> String {
-    match sanitize(&item["site"]) {
-        site if site.is_empty() => sanitize(&item[key]),
-        site => format!("peer:{site}"),
+/// Returns an optional text of a response, with escapes for the characters that a terminal would
+/// interpret.
+pub(super) fn escape_optional(text: Option<&String>) -> String {
+    text.map(|text| escape(text)).unwrap_or_default()
+}
+
+/// Returns the name that a variant of an enum has in the API.
+pub(super) fn variant_name(variant: impl Serialize) -> String {
+    json!(variant).as_str().unwrap_or_default().to_owned()
+}
+
+/// Returns the principal of a session or ban, with the name of its `site` in place of the key.
+pub(super) fn principal(principal: &str, site: Option<&String>) -> String {
+    match site {
+        None => escape(principal),
+        Some(site) => format!("peer:{}", escape(site)),
     }
 }
 

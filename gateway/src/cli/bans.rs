@@ -3,12 +3,13 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, principal, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, escape_optional, principal};
 use super::http::Method;
 use super::{Exit, GlobalArgs, terminal};
+use crate::monitor::BanInfo;
 
 const PATH: &str = "/api/v1/bans";
 
@@ -64,38 +65,41 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
             reason,
         }) => {
             let body = json!({ "clients": clients, "duration": duration, "reason": reason });
-            describe(&client.json(Method::Post(&body.to_string()), PATH)?)
+            describe(&client.call(Method::Post(&body.to_string()), PATH)?)
         }
         Some(Command::Remove { clients }) => {
             let path = format!("{PATH}?clients={}", percent_encode(clients));
-            let ban = client.json(Method::Delete, &path)?;
-            format!("{} is no longer banned", principal(&ban, "clients"))
+            let ban: BanInfo = client.call(Method::Delete, &path)?;
+            format!(
+                "{} is no longer banned",
+                principal(&ban.clients, ban.site.as_ref())
+            )
         }
     }))
 }
 
 fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
-    let bans = client.all_pages(PATH, "")?;
     if as_json {
-        return Ok(terminal::out(json!({ "schema": 1, "bans": bans })));
+        return client.print_json_list("bans", PATH);
     }
+    let bans: Vec<BanInfo> = client.all_pages(PATH, "")?;
     let header = ["CLIENTS", "UNTIL", "REASON"];
     Ok(terminal::list("bans", header, bans.iter().map(row)))
 }
 
-fn row(ban: &Value) -> [String; 3] {
-    let until = ban["until"].as_u64().filter(|at| *at < END_OF_CALENDAR);
+fn row(ban: &BanInfo) -> [String; 3] {
+    let until = ban.until.filter(|at| *at < END_OF_CALENDAR);
     let until = until.map(|at| {
         humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(at)).to_string()
     });
     [
-        principal(ban, "clients"),
+        principal(&ban.clients, ban.site.as_ref()),
         until.unwrap_or_default(),
-        sanitize(&ban["reason"]),
+        escape_optional(ban.reason.as_ref()),
     ]
 }
 
-fn describe(ban: &Value) -> String {
+fn describe(ban: &BanInfo) -> String {
     let [clients, until, reason] = row(ban);
     let mut line = format!("{clients} is banned");
     if !until.is_empty() {

@@ -605,7 +605,7 @@ async fn serve(
     if !verify_route(&config).await && !config.has_run_before() {
         return Exit::BrokerFailed;
     }
-    let guarantees = guarantee::describe_routes(&config);
+    let guarantees = guarantee::describe_routes(&config, &config.routes).unwrap_or_default();
     // A gateway reloads on SIGHUP. A bridge must not outlive its terminal.
     let mut hangup = match signal(SignalKind::hangup()) {
         Ok(hangup) => hangup,
@@ -628,8 +628,8 @@ async fn serve(
         .map(|route| peers::instructions(route, &started, client_key))
         .collect();
     terminal::out(format!(
-        "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n{}  Config     {}\n{instructions}",
-        guarantees.join("\n"),
+        "The bridge is running. Press Ctrl-C to stop it.\n\n{guarantees}\n\n{}  Config     {}\n\
+         {instructions}",
         serving::dashboard_lines(started.admin, token.as_ref(), io::stdout().is_terminal()),
         file.display()
     ));

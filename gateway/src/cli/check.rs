@@ -4,6 +4,7 @@ pub(super) mod connect;
 mod diff;
 pub(super) mod guarantee;
 mod orphans;
+mod statements;
 
 use clap::{Args, ValueEnum};
 
@@ -96,13 +97,9 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Exit {
             terminal::report(&report);
             match (code, &config) {
                 (Exit::Success, Some(config)) => {
-                    let mut lines = guarantee::describe_routes(config);
-                    lines.push(format!(
-                        "{}: valid; {}",
-                        input.file.display(),
-                        summary(config)
-                    ));
-                    terminal::out(lines.join("\n"))
+                    let routes = guarantee::describe_routes(config, &config.routes);
+                    let verdict = format!("{}: valid; {}", input.file.display(), summary(config));
+                    terminal::out(Vec::from_iter(routes.into_iter().chain([verdict])).join("\n\n"))
                 }
                 _ => code,
             }

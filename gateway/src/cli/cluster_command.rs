@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
+use weida_engine::message::untrusted::escape;
 
-use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, escape_optional, variant_name};
 use super::backup::{self, BackupSource};
 use super::http::Method;
 use super::ownership::become_owner;
@@ -13,8 +14,10 @@ use super::run::{block_on, runtime};
 use super::screen::Screen;
 use super::store::{self, fail, progress};
 use super::{Exit, GlobalArgs, terminal};
+use crate::admin::Status;
 use crate::cluster::Cluster;
 use crate::hints;
+use crate::monitor::ClusterView;
 use crate::storage::log::FolderError;
 use crate::storage::log::tools::Snapshot;
 
@@ -54,7 +57,7 @@ enum Command {
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     match &arguments.command {
         Command::Status { admin, json } => {
-            let cluster = status(global, admin)?;
+            let cluster = cluster_of(status(global, admin)?)?;
             Ok(if *json {
                 terminal::out(json!({ "schema": 1, "cluster": cluster }))
             } else {
@@ -66,13 +69,14 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     }
 }
 
+fn status(global: &GlobalArgs, admin: &AdminArgs) -> Result<Status, Exit> {
+    AdminClient::new(global, admin)?.call(Method::Get, "/api/v1/status")
+}
+
 /// Returns the cluster as a running gateway sees it.
-fn status(global: &GlobalArgs, admin: &AdminArgs) -> Result<Value, Exit> {
-    let mut status = AdminClient::new(global, admin)?.json(Method::Get, "/api/v1/status")?;
-    match status["cluster"].take() {
-        Value::Null => Err(terminal::fail_with("the gateway is not in a cluster")),
-        cluster => Ok(cluster),
-    }
+fn cluster_of(status: Status) -> Result<ClusterView, Exit> {
+    let cluster = status.cluster;
+    cluster.ok_or_else(|| terminal::fail_with("the gateway is not in a cluster"))
 }
 
 /// Loads the configuration for a command that opens the local copy. It needs the secrets of the
@@ -90,16 +94,24 @@ fn recover(global: &GlobalArgs, accepts_loss: bool) -> Result<Exit, Exit> {
     let status = status(global, &AdminArgs::default()).inspect_err(|_| {
         terminal::note("start all gateways first, so that they can compare their copies");
     })?;
+    // Such a response never names a later copy.
+    if status.anonymous {
+        return Err(terminal::fail_with(
+            "the gateway shows its cluster only at its admin socket or with its token; run this as \
+             the gateway's user",
+        ));
+    }
+    let status = cluster_of(status)?;
     become_owner(&cluster.config)?;
-    let is_latest = status["is_lost"] == true && status["later_copy"].is_null();
+    let is_latest = status.is_lost && status.later_copy.is_none();
     let recover = Box::pin(cluster.recover(accepts_loss && is_latest));
     let outcome = block_on(runtime(&cluster.config)?, recover);
-    let advice = match status["later_copy"] {
-        Value::String(_) => format!("run this on {}", sanitize(&status["later_copy"])),
-        _ if is_latest => {
+    let advice = match &status.later_copy {
+        Some(gateway) => format!("run this on {}", escape(gateway)),
+        None if is_latest => {
             "no other running gateway has a more recent copy, so add `--accept-loss`".into()
         }
-        _ => "the gateways have not compared their copies yet, so try again".into(),
+        None => "the gateways have not compared their copies yet, so try again".into(),
     };
     match outcome.map_err(|error| terminal::fail_with(error.reason))? {
         Ok(outcome) => Ok(terminal::out(format!("the store {outcome}"))),
@@ -158,27 +170,29 @@ fn read_store(cluster: &Cluster, folder: &Path) -> Result<u64, Exit> {
     block_on(runtime(&cluster.config)?, backup).map_err(|error| failed(&error.reason))
 }
 
-fn describe(cluster: &Value) -> String {
-    let keys = ["name", "gateway", "role", "active", "problem"].into_iter();
-    let summary = Screen::stdout().fields(keys.map(|key| {
-        let label = if key == "name" { "cluster" } else { key };
-        (label, sanitize(&cluster[key]))
-    }));
-    let cell = |value: &Value| match value {
-        Value::Null => "-".to_owned(),
-        Value::String(_) => sanitize(value),
-        other => other.to_string(),
-    };
-    let gateways = as_array(&cluster["gateways"]).iter();
-    let keys = [
-        "name", "address", "state", "role", "position", "lag", "problem",
-    ];
-    let gateways = terminal::table(
+fn describe(cluster: &ClusterView) -> String {
+    let summary = Screen::stdout().fields([
+        ("cluster", escape(&cluster.name)),
+        ("gateway", escape(&cluster.gateway)),
+        ("role", variant_name(cluster.role)),
+        ("active", escape_optional(cluster.active.as_ref())),
+        ("problem", escape_optional(cluster.problem.as_ref())),
+    ]);
+    let rows = cluster.gateways.iter().map(|gateway| {
         [
-            "GATEWAY", "ADDRESS", "STATE", "ROLE", "POSITION", "LAG", "PROBLEM",
-        ],
-        gateways.map(|gateway| keys.map(|key| cell(&gateway[key]))),
-    );
+            escape(&gateway.name),
+            escape_optional(gateway.address.as_ref()),
+            variant_name(gateway.state),
+            variant_name(gateway.role),
+            gateway.position.to_string(),
+            gateway.lag.to_string(),
+            escape_optional(gateway.problem.as_ref()),
+        ]
+    });
+    let header = [
+        "GATEWAY", "ADDRESS", "STATE", "ROLE", "POSITION", "LAG", "PROBLEM",
+    ];
+    let gateways = terminal::table(header, rows);
     [summary, gateways].join("\n\n")
 }
 

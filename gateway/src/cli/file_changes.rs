@@ -1,10 +1,11 @@
 //! Compares a configuration file with the configuration of its running gateway.
 
-use serde_json::Value;
+use weida_engine::message::untrusted::escape;
 
-use super::admin_client::{AdminClient, as_array, sanitize};
+use super::admin_client::AdminClient;
 use super::config_input;
 use super::screen::join_names;
+use crate::admin::ConfigView;
 use crate::config::settings::Settings;
 use crate::config::{needs_restart, written_settings};
 
@@ -20,7 +21,7 @@ impl FileChanges {
     /// active configuration. Secrets are not compared.
     pub(super) fn find(client: &AdminClient) -> Option<Self> {
         let file = client.file.as_ref()?;
-        let running = running_settings(&client.peek("/api/v1/config"));
+        let running = running_settings(client.try_get("/api/v1/config")?);
         if running.all().is_empty() {
             return None;
         }
@@ -33,7 +34,7 @@ impl FileChanges {
         };
         // The gateway and this command can have different environments.
         let settings = running.all().iter().chain(written.all());
-        let overridden = Vec::from_iter(settings.filter(|setting| setting.origin.starts_with('$')));
+        let overridden = Vec::from_iter(settings.filter(|setting| setting.is_override()));
         let mut changes = running.changes(&written.without_secrets());
         changes.retain(|change| overridden.iter().all(|setting| setting.path != change.path));
         // So a table whose name comes from a variable can have different paths.
@@ -48,9 +49,7 @@ impl FileChanges {
         if changes.is_empty() {
             return None;
         }
-        let keys = changes
-            .iter()
-            .map(|change| sanitize(&(*change.path).into()));
+        let keys = changes.iter().map(|change| escape(&change.path));
         let remedy = if client.runs_another_file() {
             "The gateway was started with another file, or another path to this one. A reload \
              reads only that path."
@@ -66,15 +65,8 @@ impl FileChanges {
     }
 }
 
-/// Parses a response of `/api/v1/config`, which does not reveal secrets.
-pub(super) fn running_settings(response: &Value) -> Settings {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let settings = as_array(&response["settings"]).iter();
-    Settings::from_redacted(settings.map(|setting| {
-        (
-            text(&setting["path"]),
-            setting["value"].clone(),
-            text(&setting["origin"]),
-        )
-    }))
+/// Returns the settings in a response of `/api/v1/config`, which does not reveal secrets.
+pub(super) fn running_settings(response: ConfigView) -> Settings {
+    let settings = response.settings.into_iter();
+    Settings::from_redacted(settings.map(|setting| (setting.path, setting.value, setting.origin)))
 }

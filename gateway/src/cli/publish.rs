@@ -13,6 +13,7 @@ use super::admin_client::{AdminArgs, AdminClient};
 use super::http::Method;
 use super::tap_record::{describe, to_json};
 use super::{Exit, GlobalArgs, terminal};
+use crate::route::tap::{TapOutcome, TapRecord};
 
 /// The largest payload. In hexadecimal, it still fits into a request to the admin API.
 pub(super) const MAX_PAYLOAD_BYTES: u64 = 500 << 10;
@@ -78,17 +79,16 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     });
     let route = percent_encode(&arguments.route);
     let path = format!("/api/v1/routes/{route}/publish");
-    let record = client.json(Method::Post(&request.to_string()), &path)?;
+    let record: TapRecord = client.call(Method::Post(&request.to_string()), &path)?;
     let printed = terminal::out(if arguments.json {
         to_json(&record)
     } else {
         describe(&record)
     });
-    let outcome = record["outcome"].as_str();
-    if outcome == Some("waiting") {
+    if record.outcome == TapOutcome::Waiting {
         terminal::note("the message stays in the route, which keeps trying to deliver it");
     }
-    let is_accepted = matches!(outcome, Some("delivered" | "spooled"));
+    let is_accepted = matches!(record.outcome, TapOutcome::Delivered | TapOutcome::Spooled);
     Ok(printed.max(if is_accepted {
         Exit::Success
     } else {

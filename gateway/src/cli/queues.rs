@@ -1,10 +1,11 @@
 //! `queues`: lists and purges the queues and durable subscriptions of a running gateway.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use weida_engine::adapter::QueueInfo;
+use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, escape_optional};
 use super::http::Method;
 use super::screen::short_duration;
 use super::{Exit, GlobalArgs, dead_letter, terminal};
@@ -49,14 +50,14 @@ impl Target {
         let Some(name) = &self.name else {
             return Ok(self.path.clone());
         };
-        let mut found = client.all_pages("/api/v1/queues", "")?;
+        let mut found: Vec<QueueInfo> = client.all_pages("/api/v1/queues", "")?;
         found.retain(|queue| {
-            queue["parent"] == self.path
-                && queue["name"] == *name
-                && self.peer.as_ref().is_none_or(|key| queue["peer"] == *key)
+            queue.parent.as_ref() == Some(&self.path)
+                && queue.name.as_ref() == Some(name)
+                && (self.peer.is_none() || queue.peer == self.peer)
         });
         let problem = match &found[..] {
-            [only] => return Ok(only["path"].as_str().unwrap_or_default().to_owned()),
+            [only] => return Ok(only.path.clone()),
             [] => "no such durable subscription; `queues list` shows their names and owners",
             _ => "several durable subscriptions of that name; select one with `--peer`",
         };
@@ -79,15 +80,15 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     };
     let path = target.resolve(&client)?;
     let target = format!("/api/v1/queues:{action}?path={}", percent_encode(&path));
-    let result = client.json(Method::Post(""), &target)?;
+    let result = client.call(Method::Post(""), &target)?;
     Ok(terminal::out(dead_letter::summary(&result, "discard")))
 }
 
 fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
-    let queues = client.all_pages("/api/v1/queues", "")?;
     if as_json {
-        return Ok(terminal::out(json!({ "schema": 1, "queues": queues })));
+        return client.print_json_list("queues", "/api/v1/queues");
     }
+    let queues: Vec<QueueInfo> = client.all_pages("/api/v1/queues", "")?;
     let header = [
         "PATH",
         "MESSAGES",
@@ -100,26 +101,25 @@ fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
     Ok(terminal::list("queues", header, queues.iter().map(row)))
 }
 
-fn row(queue: &Value) -> [String; 7] {
-    let oldest = queue["oldest_age_seconds"]
-        .as_f64()
+fn row(queue: &QueueInfo) -> [String; 7] {
+    let oldest = queue
+        .oldest_age_seconds
         .map(|seconds| short_duration(seconds as u64));
-    let subscription = queue["name"].is_string().then(|| {
-        let [name, peer] = ["name", "peer"].map(|key| sanitize(&queue[key]));
-        format!("{name} of {peer}")
+    let subscription = queue.name.as_ref().map(|name| {
+        let peer = escape_optional(queue.peer.as_ref());
+        format!("{} of {peer}", escape(name))
     });
-    let path = if subscription.is_some() {
-        &queue["parent"]
-    } else {
-        &queue["path"]
+    let path = match (&queue.name, &queue.parent) {
+        (Some(_), Some(parent)) => parent,
+        _ => &queue.path,
     };
     [
-        sanitize(path),
-        queue["messages"].to_string(),
-        queue["unacknowledged"].to_string(),
-        queue["bytes"].to_string(),
+        escape(path),
+        queue.messages.to_string(),
+        queue.unacknowledged.to_string(),
+        queue.bytes.to_string(),
         oldest.unwrap_or_default(),
-        queue["consumers"].to_string(),
+        queue.consumers.to_string(),
         subscription.unwrap_or_default(),
     ]
 }

@@ -4,11 +4,12 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::Value;
+use weida_engine::message::untrusted::escape;
 
-use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
+use super::admin_client::{AdminArgs, AdminClient};
 use super::http::Method;
 use super::{Exit, GlobalArgs, terminal};
+use crate::monitor::{RemainingWork, RetirementState, RetirementStatus};
 
 const PATH: &str = "/api/v1/retire";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,22 +30,24 @@ pub(super) struct Arguments {
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
     let client = AdminClient::new(global, &arguments.admin)?;
     let start = Instant::now();
-    client.json(Method::Post(""), PATH)?;
+    client.call::<RetirementStatus>(Method::Post(""), PATH)?;
     let mut shown = String::new();
     loop {
         sleep(POLL_INTERVAL);
-        let status = client.json(Method::Get, PATH)?;
-        if status["state"] == "retired" {
-            return Ok(terminal::out(
-                "retired; nothing is left, so stop the gateway now",
-            ));
-        }
-        if status["state"] == "serving" {
-            return Err(terminal::fail_with(
-                "the gateway has restarted and takes messages again; run `retire` again",
-            ));
-        }
-        let remaining = describe(&status["remaining"]);
+        let status: RetirementStatus = client.call(Method::Get, PATH)?;
+        let remaining = match status.state {
+            RetirementState::Retired => {
+                return Ok(terminal::out(
+                    "retired; nothing is left, so stop the gateway now",
+                ));
+            }
+            RetirementState::Serving => {
+                return Err(terminal::fail_with(
+                    "the gateway has restarted and takes messages again; run `retire` again",
+                ));
+            }
+            RetirementState::Retiring => describe(&status.remaining),
+        };
         if start.elapsed() >= arguments.timeout {
             let timeout = humantime::format_duration(arguments.timeout);
             return Err(terminal::fail_with(format!(
@@ -60,11 +63,8 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
 }
 
 /// Returns an indented line for each piece of work.
-fn describe(remaining: &Value) -> String {
-    let line = |work: &Value| {
-        let subject = sanitize(&work["subject"]);
-        let reason = sanitize(&work["reason"]);
-        format!("\n  {subject}: {reason}")
-    };
-    as_array(remaining).iter().map(line).collect()
+fn describe(remaining: &[RemainingWork]) -> String {
+    let line =
+        |work: &RemainingWork| format!("\n  {}: {}", escape(&work.subject), escape(&work.reason));
+    remaining.iter().map(line).collect()
 }

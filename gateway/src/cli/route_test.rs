@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use weida_net::percent_encode;
 
-use super::admin_client::{AdminClient, as_array, report_problem};
+use super::admin_client::{AdminClient, report_problem};
 use super::http::Method;
 use super::publish::{MAX_PAYLOAD_BYTES, MessageArgs, read_payload};
 use super::tap_record::describe_test;
 use super::{Exit, GlobalArgs, config_input, terminal};
-use crate::admin::TestMessage;
 use crate::admin::problem::Problem;
+use crate::admin::{TestMessage, TestResult};
 use crate::config::{Config, load_offline};
 
 #[derive(Debug, Args)]
@@ -124,7 +124,7 @@ pub(super) fn run_online(client: &AdminClient, arguments: &Arguments) -> Result<
     ));
     let name = percent_encode(arguments.name.as_deref().unwrap_or_default());
     let body = arguments.message()?.to_string();
-    let result = client.json(Method::Post(&body), &format!("/api/v1/routes/{name}:test"))?;
+    let result = client.call(Method::Post(&body), &format!("/api/v1/routes/{name}:test"))?;
     Ok(print_result(&result, arguments.json))
 }
 
@@ -145,18 +145,18 @@ pub(super) fn run_offline(global: &GlobalArgs, arguments: &Arguments) -> Result<
         false,
     );
     Ok(print_result(
-        &result.map_err(|problem| report_problem(&json!(problem)))?,
+        &result.map_err(|problem| report_problem(&problem))?,
         arguments.json,
     ))
 }
 
-fn print_result(result: &Value, as_json: bool) -> Exit {
+fn print_result(result: &TestResult, as_json: bool) -> Exit {
     terminal::out(if as_json {
-        format!("{result:#}")
+        format!("{:#}", json!(result))
     } else {
         describe_test(result)
     });
-    if result["result"] == "sent" {
+    if result.result == "sent" {
         Exit::Success
     } else {
         Exit::Failed
@@ -164,14 +164,19 @@ fn print_result(result: &Value, as_json: bool) -> Exit {
 }
 
 /// Returns what the admin API would return for a message. See [`TestMessage::is_exact`].
-fn evaluate(config: &Config, name: &str, message: Value, is_exact: bool) -> Result<Value, Problem> {
+fn evaluate(
+    config: &Config,
+    name: &str,
+    message: Value,
+    is_exact: bool,
+) -> Result<TestResult, Problem> {
     let mut routes = config.routes.iter().chain(&config.disabled_routes);
     let route = routes.find(|route| route.route.name.as_str() == name);
     let route = route.ok_or_else(|| Problem::unknown("route", name))?;
     let message = TestMessage::deserialize(message);
     let mut message = message.map_err(|error| Problem::malformed(error.to_string()))?;
     message.is_exact = is_exact;
-    Ok(json!(message.run(route, &config.routes)?))
+    message.run(route, &config.routes)
 }
 
 fn run_file(config: &Config, file: &Path) -> Result<Exit, Exit> {
@@ -224,16 +229,9 @@ impl TestCase {
     fn run(&self, config: &Config) -> Vec<String> {
         let mut input = json!(self.input);
         input["meta"] = json!(Vec::from_iter(&self.input.headers));
-        let result = match evaluate(config, &self.route, input.clone(), true) {
+        let result = match evaluate(config, &self.route, input, true) {
             Ok(result) => result,
-            Err(problem) => {
-                return vec![
-                    json!(problem)["detail"]
-                        .as_str()
-                        .unwrap_or_default()
-                        .to_owned(),
-                ];
-            }
+            Err(problem) => return vec![problem.detail.unwrap_or_default()],
         };
         let expected = match (&self.result, self.output.as_deref()) {
             (Some(result), _) => result.as_str(),
@@ -242,27 +240,23 @@ impl TestCase {
             (None, None) => return vec!["the test needs `output` or `result`".to_owned()],
         };
         let mut lines = Vec::new();
-        if result["result"] != expected {
-            lines.extend(difference("result", &json!(expected), &result["result"]));
-            lines.extend(
-                result["reason"]
-                    .as_str()
-                    .map(|reason| format!("  {reason}")),
-            );
+        if result.result != expected {
+            lines.extend(difference(
+                "result",
+                &json!(expected),
+                &json!(result.result),
+            ));
+            lines.extend(result.reason.map(|reason| format!("  {reason}")));
             return lines;
         }
         let Some(outputs) = &self.output else {
             return lines;
         };
-        let messages = match as_array(&result["parts"]) {
+        let messages = match &result.parts[..] {
             [] => std::slice::from_ref(&result),
             parts => parts,
         };
-        let sent = Vec::from_iter(
-            messages
-                .iter()
-                .filter(|message| message["result"] == "sent"),
-        );
+        let sent = Vec::from_iter(messages.iter().filter(|message| message.result == "sent"));
         if sent.len() != outputs.len() {
             lines.extend(difference(
                 "number of outputs",
@@ -271,7 +265,7 @@ impl TestCase {
             ));
         }
         for (number, (output, sent)) in (1..).zip(outputs.iter().zip(sent)) {
-            for (field, expected, actual) in output.fields(sent, &input) {
+            for (field, expected, actual) in output.fields(sent, &self.input) {
                 if expected != actual {
                     lines.extend(difference(
                         &format!("output {number}: {field}"),
@@ -285,28 +279,31 @@ impl TestCase {
     }
 }
 
+/// Returns a payload that is given as text or in hexadecimal.
+fn bytes(text: Option<&str>, hex: Option<&str>) -> Option<Vec<u8>> {
+    match text {
+        Some(text) => Some(text.as_bytes().to_vec()),
+        None => HEXLOWER.decode(hex?.to_lowercase().as_bytes()).ok(),
+    }
+}
+
 impl Output {
     /// Returns the name, the expected value and the value in `sent` of each field that is given.
-    fn fields(&self, sent: &Value, input: &Value) -> Vec<(&'static str, Value, Value)> {
+    fn fields(&self, sent: &TestResult, input: &Input) -> Vec<(&'static str, Value, Value)> {
         // A result has no payload if the route leaves it unchanged.
-        let bytes = |message: &Value| match message["payload"].as_str() {
-            Some(text) => Some(text.as_bytes().to_vec()),
-            None => HEXLOWER
-                .decode(message["payload_hex"].as_str()?.to_lowercase().as_bytes())
-                .ok(),
-        };
-        let payload = bytes(sent).or_else(|| bytes(input)).unwrap_or_default();
+        let payload = bytes(sent.payload.as_deref(), sent.payload_hex.as_deref())
+            .or_else(|| bytes(input.payload.as_deref(), input.payload_hex.as_deref()))
+            .unwrap_or_default();
         // Objects and arrays are equal whatever their spacing and the order of their keys.
         let parse = |text: &str| {
             let json = serde_json::from_str::<Value>(text).ok();
             json.filter(|json| json.is_object() || json.is_array())
                 .unwrap_or_else(|| text.into())
         };
-        let headers = as_array(&sent["meta"]).iter().rev();
-        let headers = headers.filter_map(|pair| Some((pair[0].as_str()?, &pair[1])));
+        let headers = sent.meta.iter().rev().cloned();
         let hex = self.payload_hex.as_deref().map(str::to_lowercase);
         let fields = [
-            ("topic", json!(self.topic), sent["name"].clone()),
+            ("topic", json!(self.topic), json!(sent.name)),
             (
                 "payload",
                 json!(self.payload.as_deref().map(parse)),
@@ -316,7 +313,7 @@ impl Output {
             (
                 "content_type",
                 json!(self.content_type),
-                sent["content_type"].clone(),
+                json!(sent.content_type),
             ),
             (
                 "headers",
@@ -326,7 +323,7 @@ impl Output {
             (
                 "ordering_key",
                 json!(self.ordering_key),
-                sent["ordering_key"].clone(),
+                json!(sent.ordering_key),
             ),
         ];
         fields

@@ -1,13 +1,15 @@
 //! `routes`: inspects and controls the routes of a running gateway.
 
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::Value;
+use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, sanitize};
+use super::admin_client::{AdminArgs, AdminClient};
 use super::http::Method;
 use super::screen::Screen;
 use super::{Exit, GlobalArgs, dead_letter, route_test, status, terminal};
+use crate::admin::{RouteView, Status};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -19,7 +21,7 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the routes with their states and counters.
+    /// List the routes with their states, counters, sources and destinations.
     List {
         /// Print JSON.
         #[arg(long)]
@@ -67,13 +69,13 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     match &arguments.command {
         Command::List { json } => list_all(&client, *json),
         Command::Show { name } => client
-            .json(Method::Get, &route_path(name, ""))
+            .call::<Value>(Method::Get, &route_path(name, ""))
             .map(|route| terminal::out(format!("{route:#}"))),
         Command::Pause { name } => client
-            .json(Method::Post(""), &route_path(name, ":pause"))
+            .call(Method::Post(""), &route_path(name, ":pause"))
             .map(|route| terminal::out(line(&route))),
         Command::Resume { name } => client
-            .json(Method::Post(""), &route_path(name, ":resume"))
+            .call(Method::Post(""), &route_path(name, ":resume"))
             .map(|route| terminal::out(line(&route))),
         Command::Test(test) => route_test::run_online(&client, test),
         Command::Dead(command) => dead_letter::run(&client, command),
@@ -86,33 +88,34 @@ fn route_path(name: &str, action: &str) -> String {
 }
 
 fn list_all(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
-    let routes = client.all_pages("/api/v1/routes", "")?;
     if as_json {
-        return Ok(terminal::out(json!({ "schema": 1, "routes": routes })));
+        return client.print_json_list("routes", "/api/v1/routes");
     }
-    let rows = routes.iter().map(status::route_row);
-    let mut code = terminal::list("routes", status::ROUTE_HEADER, rows);
+    let status = Status {
+        routes: client.all_pages("/api/v1/routes", "")?,
+        ..Status::default()
+    };
     let screen = Screen::stdout();
-    let routes = json!({ "routes": routes });
-    for text in [
-        status::problems(screen, &routes),
-        status::hints(screen, &routes),
-    ] {
-        if !text.is_empty() {
-            code = code.max(terminal::out(format!("\n{text}")));
-        }
-    }
-    Ok(code)
+    let Some(tables) = status::route_tables(screen, &status.routes) else {
+        terminal::note("no routes");
+        return Ok(Exit::Success);
+    };
+    let mut sections = vec![
+        tables,
+        status::problems(screen, &status),
+        status::hints(screen, &status),
+    ];
+    sections.retain(|section| !section.is_empty());
+    Ok(terminal::out(sections.join("\n\n")))
 }
 
 /// Describes a route after an action.
-fn line(route: &Value) -> String {
-    let [name, state, reason] = ["name", "state", "reason"].map(|key| sanitize(&route[key]));
-    if reason.is_empty() {
-        format!("{name} {state}")
-    } else {
-        format!("{name} {state}: {reason}")
+fn line(route: &RouteView) -> String {
+    let mut line = format!("{} {}", route.name, route.state);
+    if let Some(reason) = &route.reason {
+        line.extend([": ", reason]);
     }
+    escape(&line)
 }
 
 #[cfg(test)]

@@ -96,6 +96,14 @@ impl Screen {
         Vec::from_iter(lines).join("\n")
     }
 
+    /// Returns whether a [`table`](Self::table) of these rows needs no wrapping.
+    pub(super) fn fits<const N: usize>(self, header: [&str; N], rows: &[[String; N]]) -> bool {
+        self.width.is_none_or(|width| {
+            let widths = plain_table(header, rows).column_max_content_widths();
+            padded_width(&widths) <= width.saturating_add(GAP.into())
+        })
+    }
+
     /// Formats rows as aligned columns below a header. Text wraps within its column. If the columns
     /// still do not fit, each row becomes a block of [`fields`](Self::fields).
     pub(super) fn table<const N: usize>(

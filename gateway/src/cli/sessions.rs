@@ -1,15 +1,20 @@
 //! `sessions`: lists and ends the client sessions of a running gateway.
 
-use std::cmp::Reverse;
+use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Value, json};
+use serde::de::IgnoredAny;
+use serde_json::json;
+use weida_engine::config::parse_duration;
+use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, principal, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, escape_optional, principal};
 use super::http::Method;
 use super::screen::short_duration;
 use super::{Exit, GlobalArgs, terminal};
+use crate::admin::{Disconnected, EndedSessions};
+use crate::monitor::{SessionInfo, SessionOrder};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -26,9 +31,12 @@ struct ListArgs {
     /// List only the sessions on this listener.
     #[arg(long, value_name = "NAME")]
     listener: Option<String>,
-    /// List the clients that have sent the most first.
+    /// List only the clients that have been absent for at least this time, such as `30d`.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    absent: Option<Duration>,
+    /// List first the clients that have sent the most, or have been absent the longest.
     #[arg(long, value_name = "BY")]
-    sort: Option<Order>,
+    sort: Option<SessionOrder>,
     /// Output format.
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     format: Format,
@@ -42,6 +50,7 @@ impl ListArgs {
     fn or(&self, earlier: &Self) -> Self {
         Self {
             listener: self.listener.clone().or_else(|| earlier.listener.clone()),
+            absent: self.absent.or(earlier.absent),
             sort: self.sort.or(earlier.sort),
             format: self.format,
             json: self.json || earlier.is_json(),
@@ -57,12 +66,6 @@ impl ListArgs {
 enum Format {
     Text,
     Json,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Order {
-    Messages,
-    Bytes,
 }
 
 #[derive(Debug, Subcommand)]
@@ -83,10 +86,16 @@ enum Command {
         /// `client-id:ID`.
         clients: String,
     },
-    /// Delete all sessions of one login, with their subscriptions and queued messages.
+    /// Delete the sessions of one login or of absent clients, with their subscriptions and queued
+    /// messages.
     Purge {
-        /// The principal, as printed by `sessions`, such as `user:ann`.
-        principal: String,
+        /// The principal, as printed by `sessions`, such as `user:ann`. Without `--absent`, this
+        /// includes its connected clients.
+        #[arg(required_unless_present = "absent")]
+        principal: Option<String>,
+        /// Delete only the sessions whose client has been absent for at least this time, such as `30d`.
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        absent: Option<Duration>,
     },
 }
 
@@ -96,38 +105,53 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         None => list(&client, &arguments.list),
         Some(Command::List(ref options)) => list(&client, &options.or(&arguments.list)),
         Some(Command::End { number, purge }) => end(&client, number, purge),
-        Some(Command::Purge { ref principal }) => {
-            let path = format!(
-                "/api/v1/sessions:purge?principal={}",
-                percent_encode(principal)
-            );
-            let count = &client.json(Method::Post(""), &path)?["ended"];
-            Ok(terminal::out(format!("sessions deleted: {count}")))
-        }
+        // `--absent` may also stand before the word `purge`, where it must not be ignored.
+        Some(Command::Purge {
+            ref principal,
+            absent,
+        }) => purge(
+            &client,
+            principal.as_deref(),
+            absent.or(arguments.list.absent),
+        ),
         Some(Command::Disconnect { ref clients }) => {
             let clients = percent_encode(clients);
             let path = format!("/api/v1/sessions:disconnect?clients={clients}");
-            let count = &client.json(Method::Post(""), &path)?["disconnected"];
+            let count = client
+                .call::<Disconnected>(Method::Post(""), &path)?
+                .disconnected;
             Ok(terminal::out(format!("connections closed: {count}")))
         }
     }
+}
+
+fn purge(
+    client: &AdminClient,
+    principal: Option<&str>,
+    absence: Option<Duration>,
+) -> Result<Exit, Exit> {
+    let principal = principal.map(|principal| format!("principal={}", percent_encode(principal)));
+    let absent = absence.map(|absence| format!("absent={}ms", absence.as_millis()));
+    let query = Vec::from_iter(principal.into_iter().chain(absent)).join("&");
+    let path = format!("/api/v1/sessions:purge?{query}");
+    let EndedSessions { ended } = client.call(Method::Post(""), &path)?;
+    Ok(terminal::out(format!("sessions deleted: {ended}")))
 }
 
 fn list(client: &AdminClient, arguments: &ListArgs) -> Result<Exit, Exit> {
     let mut filter = String::new();
     if let Some(listener) = arguments.listener.as_deref().map(percent_encode) {
         // Reports a misspelled name, which would otherwise look like a listener without clients.
-        client.json(Method::Get, &format!("/api/v1/listeners/{listener}"))?;
+        client.call::<IgnoredAny>(Method::Get, &format!("/api/v1/listeners/{listener}"))?;
         filter = format!("&listener={listener}");
     }
-    let mut sessions = client.all_pages("/api/v1/sessions", &filter)?;
+    let mut sessions: Vec<SessionInfo> = client.all_pages("/api/v1/sessions", &filter)?;
+    if let Some(absence) = arguments.absent {
+        sessions.retain(|session| session.is_absent_for(absence));
+    }
     // The gateway's own order would change between pages.
     if let Some(order) = arguments.sort {
-        let field = match order {
-            Order::Messages => "sent_messages",
-            Order::Bytes => "sent_bytes",
-        };
-        sessions.sort_by_cached_key(|session| Reverse(session[field].as_u64()));
+        sessions.sort_by_key(|session| order.key(session));
     }
     Ok(if arguments.is_json() {
         terminal::out(json!({ "schema": 1, "sessions": sessions }))
@@ -139,46 +163,46 @@ fn list(client: &AdminClient, arguments: &ListArgs) -> Result<Exit, Exit> {
 fn end(client: &AdminClient, number: u64, purge: bool) -> Result<Exit, Exit> {
     let query = if purge { "?purge" } else { "" };
     let path = format!("/api/v1/sessions/{number}");
-    let result = client.json(Method::Delete, &format!("{path}{query}"))?;
-    Ok(terminal::out(match (result["ended"] == 0, purge) {
+    let EndedSessions { ended } = client.call(Method::Delete, &format!("{path}{query}"))?;
+    Ok(terminal::out(match (ended == 0, purge) {
         (true, _) => format!("session {number} is not connected"),
         (false, true) => format!("session {number} deleted"),
         (false, false) => format!("session {number} disconnected"),
     }))
 }
 
-const HEADER: [&str; 10] = [
+const HEADER: [&str; 11] = [
     "NUMBER",
     "LISTENER",
     "CLIENT ID",
     "PRINCIPAL",
     "ADDRESS",
     "ONLINE",
+    "ABSENT",
     "SUBS",
     "QUEUED",
     "SENT",
     "BYTES",
 ];
 
-fn row(session: &Value) -> [String; 10] {
-    let connected = match (
-        session["connected"] == true,
-        session["for_seconds"].as_u64(),
-    ) {
+fn row(session: &SessionInfo) -> [String; 11] {
+    let connected = match (session.connected, session.for_seconds) {
         (false, _) => "no".to_owned(),
         (true, None) => "yes".to_owned(),
         (true, Some(age)) => short_duration(age),
     };
+    let absence = session.absent_seconds.map(short_duration);
     [
-        session["number"].to_string(),
-        sanitize(&session["listener"]),
-        sanitize(&session["unproved_id"]),
-        principal(session, "principal"),
-        sanitize(&session["address"]),
+        session.number.to_string(),
+        escape_optional(session.listener.as_ref()),
+        escape(&session.unproved_id),
+        principal(&session.principal, session.site.as_ref()),
+        escape_optional(session.address.as_ref()),
         connected,
-        session["filters"].to_string(),
-        session["queued"].to_string(),
-        session["sent_messages"].to_string(),
-        session["sent_bytes"].to_string(),
+        absence.unwrap_or_default(),
+        session.filters.to_string(),
+        session.queued.to_string(),
+        session.sent_messages.to_string(),
+        session.sent_bytes.to_string(),
     ]
 }

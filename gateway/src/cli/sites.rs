@@ -11,8 +11,10 @@ use self::file::{SitesFile, entry};
 use super::admin_client::{AdminArgs, AdminClient};
 use super::http::Method;
 use super::{Exit, GlobalArgs, config_input, terminal};
+use crate::admin::ReloadResponse;
 use crate::config::{Config, is_peer_name, load_offline};
 use crate::hints;
+use crate::monitor::ReloadResult;
 
 const DEFAULT_GROUP: &str = "sites";
 
@@ -197,10 +199,10 @@ fn reload(global: &GlobalArgs, admin: &AdminArgs, is_changed: bool) -> Result<()
         terminal::note("the gateway is not running; the change applies when it starts");
         return Ok(());
     }
-    let result = AdminClient::new(global, admin)
-        .and_then(|client| client.json(Method::Post(""), "/api/v1/reload"))
+    let response: ReloadResponse = AdminClient::new(global, admin)
+        .and_then(|client| client.call(Method::Post(""), "/api/v1/reload"))
         .inspect_err(|_| terminal::note("the change is saved, and applies at the next reload"))?;
-    if is_changed && result["result"] != "applied" {
+    if is_changed && !matches!(response.result, ReloadResult::Applied { .. }) {
         terminal::note("the gateway found no change; check that it runs with this `--config`");
     }
     Ok(())

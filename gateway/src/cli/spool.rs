@@ -3,12 +3,15 @@
 use std::io::{self, Write as _};
 
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde_json::Value;
+use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 
-use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
+use super::admin_client::{AdminArgs, AdminClient};
 use super::http::Method;
 use super::{Exit, GlobalArgs, dead_letter, terminal};
+use crate::admin::Page;
+use crate::route::OwnedState;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -86,9 +89,10 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
             let path = spool_path(&selection.name);
             let path = format!("{path}:discard{}", selection.query('?'));
             dead_letter::discard(&client, &path, || {
-                let spools = client.peek("/api/v1/spools?running=true&limit=1000");
-                let mut spools = as_array(&spools["items"]).iter();
-                spools.find(|spool| spool["route"] == selection.name)?["messages"].as_u64()
+                let spools: Page<OwnedState> =
+                    client.try_get("/api/v1/spools?running=true&limit=1000")?;
+                let mut spools = spools.items.into_iter();
+                Some(spools.find(|spool| spool.route == selection.name)?.messages)
             })
         }
     }
@@ -99,16 +103,15 @@ fn spool_path(name: &str) -> String {
 }
 
 fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
-    let spools = client.all_pages("/api/v1/spools", "")?;
     if as_json {
-        return Ok(terminal::out(json!({ "schema": 1, "spools": spools })));
+        return client.print_json_list("spools", "/api/v1/spools");
     }
+    let spools: Vec<OwnedState> = client.all_pages("/api/v1/spools", "")?;
     let rows = spools.iter().map(|spool| {
-        let states = Vec::from_iter(as_array(&spool["source_state"]).iter().map(sanitize));
         [
-            sanitize(&spool["route"]),
-            spool["messages"].to_string(),
-            states.join(", "),
+            escape(&spool.route),
+            spool.messages.to_string(),
+            escape(&spool.source_state.join(", ")),
         ]
     });
     let header = ["ID", "MESSAGES", "AT THE SOURCE"];
@@ -126,12 +129,12 @@ fn export(client: &AdminClient, selection: &Selection) -> Result<Exit, Exit> {
     let mut cursor = String::new();
     let mut stdout = io::BufWriter::new(io::stdout().lock());
     loop {
-        let page = client.json(Method::Get, &format!("{path}{cursor}"))?;
-        let mut messages = as_array(&page["items"]).iter();
+        let page: Page<Value> = client.call(Method::Get, &format!("{path}{cursor}"))?;
+        let mut messages = page.items.iter();
         let written = messages.try_for_each(|message| writeln!(stdout, "{message}"));
         match (
             written.and_then(|()| stdout.flush()),
-            page["cursor"].as_str(),
+            page.cursor.as_deref(),
         ) {
             (Ok(()), Some(next)) => cursor = format!("&cursor={}", percent_encode(next)),
             (Err(error), _) if error.kind() != io::ErrorKind::BrokenPipe => {

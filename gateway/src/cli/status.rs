@@ -8,17 +8,18 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use clap::Args;
-use serde::Deserialize as _;
 use serde_json::Value;
+use weida_engine::message::untrusted::escape;
 
 pub(super) use self::problems::{hints, problems};
-pub(super) use self::tables::{ROUTE_HEADER, route_row};
-use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
+pub(super) use self::tables::{ENDS_TITLE, ends, route_tables};
+use super::admin_client::{AdminArgs, AdminClient};
 use super::file_changes::FileChanges;
 use super::http::{HttpError, HttpResponse};
 use super::screen::{Screen, short_duration, state_style};
 use super::{Exit, GlobalArgs, terminal};
-use crate::monitor::{FillLevel, approximate_size};
+use crate::admin::{Readiness, Status};
+use crate::monitor::approximate_size;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -53,7 +54,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
             Ok(HttpResponse { status: 200, .. }) => Exit::Success,
             // Kubernetes and Docker show the output of a probe that has failed.
             Ok(response) if response.status == 503 && arguments.available => {
-                terminal::note(sanitize(&response.body.into()));
+                terminal::note(escape(&response.body));
                 Exit::NotReady
             }
             Ok(HttpResponse { status: 503, .. }) => Exit::NotReady,
@@ -93,13 +94,14 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
     if !matches!(ready.status, 200 | 503) {
         return client.report_status(&ready);
     }
-    let json = |response: &HttpResponse| serde_json::from_str::<Value>(&response.body).ok();
-    let mut detail = json(&ready).unwrap_or_else(|| Value::String(ready.body.trim().to_owned()));
-    if let (200, Some(body), Some(detail)) = (status.status, json(&status), detail.as_object_mut())
-    {
-        detail.insert("status".to_owned(), body);
-    }
-    let is_anonymous = detail["status"]["anonymous"] == true;
+    // A caller without a token may get only the probes.
+    let parsed = match status.status {
+        200 => match client.parse::<Status>(&status) {
+            Ok(parsed) => parsed,
+            Err(code) => return code,
+        },
+        _ => Status::default(),
+    };
     // A rejected token would be rejected again, which counts toward a lockout.
     let changes = match status.status {
         200 => FileChanges::find(client),
@@ -112,7 +114,7 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
             "live": live.status == 200,
             "ready": ready.status == 200,
             "file_differs": changes.is_some(),
-            "detail": detail,
+            "detail": json_detail(&ready, &status),
         }));
     } else {
         let probed_state = match (live.status, ready.status) {
@@ -121,9 +123,16 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
             _ => "not alive",
         };
         let endpoint = client.endpoint().to_string();
-        terminal::out(render(Screen::stdout(), &detail, probed_state, endpoint));
+        // A response that is not JSON is itself the reason.
+        let reasons = match serde_json::from_str::<Readiness>(&ready.body) {
+            Ok(readiness) => readiness.reasons,
+            Err(_) => vec![ready.body.trim().to_owned()],
+        };
+        let screen = Screen::stdout();
+        let headline = headline(screen, &parsed, probed_state, &reasons);
+        terminal::out(render(screen, headline, &parsed, endpoint));
         if let Some(changes) = changes {
-            let text = problems::file_changes(Screen::stdout(), changes);
+            let text = problems::file_changes(screen, changes);
             terminal::out(format!("\n{text}"));
         }
     }
@@ -133,7 +142,7 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
         Exit::NotReady
     };
     match status.status {
-        200 if is_anonymous => {
+        200 if parsed.anonymous => {
             terminal::note(
                 "without a token, this address shows only states and counters; for the rest, run \
                  this as the gateway's user and without --url",
@@ -151,16 +160,22 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
     }
 }
 
-/// Formats the responses of `/readyz?verbose` and `/api/v1/status`. It skips missing fields,
-/// because a caller without a token gets only the first response.
-fn render(screen: Screen, detail: &Value, probed_state: &str, endpoint: String) -> String {
-    let status = &detail["status"];
-    let mut sections = vec![
-        headline(screen, detail, probed_state),
-        problems(screen, status),
-    ];
+/// Returns the response of `/readyz?verbose` with that of `/api/v1/status` inside, both unchanged.
+fn json_detail(ready: &HttpResponse, status: &HttpResponse) -> Value {
+    let json = |response: &HttpResponse| serde_json::from_str::<Value>(&response.body).ok();
+    let mut detail = json(ready).unwrap_or_else(|| ready.body.trim().into());
+    if let (200, Some(body), Some(detail)) = (status.status, json(status), detail.as_object_mut()) {
+        detail.insert("status".to_owned(), body);
+    }
+    detail
+}
+
+/// Formats the status. It skips the fields that a caller without a token does not get.
+fn render(screen: Screen, headline: String, status: &Status, endpoint: String) -> String {
+    let mut sections = vec![headline, problems(screen, status)];
     sections.extend(tables::all(screen, status));
     sections.push(problems::refusals(screen, status));
+    sections.push(problems::unmatched_topics(screen, status));
     sections.push(hints(screen, status));
     sections.push(past::recent(screen, status));
     let mut facts = facts(status);
@@ -171,69 +186,61 @@ fn render(screen: Screen, detail: &Value, probed_state: &str, endpoint: String) 
 }
 
 /// Formats the gateway's state, and the reasons why it is not ready.
-fn headline(screen: Screen, detail: &Value, probed_state: &str) -> String {
-    let status = &detail["status"];
-    let state = match sanitize(&status["state"]) {
-        state if state.is_empty() || probed_state == "not alive" => probed_state.to_owned(),
-        state => state,
+fn headline(screen: Screen, status: &Status, probed_state: &str, reasons: &[String]) -> String {
+    let state = if status.state.is_empty() || probed_state == "not alive" {
+        probed_state.to_owned()
+    } else {
+        escape(&status.state)
     };
-    let mut text = match sanitize(&status["name"]) {
-        _ if status["anonymous"] == true => "weida-gateway".to_owned(),
-        name if name.is_empty() => "only the probes are available".to_owned(),
-        name => name,
+    let uptime = short_duration(status.uptime_seconds);
+    let mut text = match &*status.name {
+        _ if status.anonymous => format!("weida-gateway, up {uptime}"),
+        "" => "only the probes are available".to_owned(),
+        name => format!("{name}, up {uptime}"),
     };
-    if let Some(seconds) = status["uptime_seconds"].as_u64() {
-        text.extend([", up ", &short_duration(seconds)]);
-    }
-    // A response that is not JSON is itself the reason.
-    let reasons = as_array(&detail["reasons"]).iter().chain([detail]);
-    for reason in reasons.map(sanitize).filter(|reason| !reason.is_empty()) {
-        text.extend(["; ", &reason]);
+    for reason in reasons.iter().filter(|reason| !reason.is_empty()) {
+        text.extend(["; ", reason]);
     }
     let style = state_style(&state);
-    screen.paragraph(style.bold(), &format!("{state}:"), &text, 2)
+    screen.paragraph(style.bold(), &format!("{state}:"), &escape(&text), 2)
 }
 
 /// Returns the names and values of the lines below the tables.
-fn facts(status: &Value) -> Vec<(&'static str, String)> {
+fn facts(status: &Status) -> Vec<(&'static str, String)> {
     let mut facts = Vec::new();
-    if status["site_count"].as_u64() > Some(0) {
-        let online = &status["sites_online"];
-        facts.push((
-            "sites",
-            format!("{online} of {} online", status["site_count"]),
-        ));
+    if status.site_count > 0 {
+        let text = format!("{} of {} online", status.sites_online, status.site_count);
+        facts.push(("sites", text));
     }
-    if let Some(lost @ 1..) = status["lost"].as_u64() {
-        facts.push(("lost", format!("{lost} since the start")));
+    if status.lost > 0 {
+        facts.push(("lost", format!("{} since the start", status.lost)));
     }
-    if let Some(bytes) = status["memory_bytes"].as_u64() {
+    if let Some(bytes) = status.memory_bytes {
         let mut text = format!("{} in use", approximate_size(bytes));
-        if let Some(high) = status["memory_high_bytes"].as_u64() {
+        if let Some(high) = status.memory_high_bytes {
             text += &format!(" of {}", approximate_size(high));
         }
         facts.push(("memory", text));
     }
-    for usage in as_array(&status["store_usage"]) {
-        let Ok(level) = FillLevel::deserialize(usage) else {
-            continue;
-        };
+    for level in &status.store_usage {
         let text = match &*level.kind {
             "store" => level.to_string(),
             // Every route has such a part, and most are nearly empty.
-            _ if usage["fill_ratio"].as_f64() < Some(0.01) => continue,
+            _ if level.fill_ratio < 0.01 => continue,
             kind => format!("{} {}: {level}", kind.replace('_', " "), level.name),
         };
-        facts.push(("store", sanitize(&text.into())));
+        facts.push(("store", escape(&text)));
     }
-    facts.push(("cluster", sanitize(&status["cluster"]["name"])));
-    if let Some(generation) = status["generation"].as_u64() {
-        let [version, hash] = ["version", "config_hash"].map(|key| sanitize(&status[key]));
-        facts.push((
-            "version",
-            format!("{version}, configuration {generation} ({hash})"),
-        ));
+    if let Some(cluster) = &status.cluster {
+        facts.push(("cluster", escape(&cluster.name)));
     }
-    facts.push(("key", sanitize(&status["fingerprint"])));
+    if status.generation > 0 {
+        let text = format!(
+            "{}, configuration {} ({})",
+            status.version, status.generation, status.config_hash
+        );
+        facts.push(("version", escape(&text)));
+    }
+    facts.push(("key", escape(&status.fingerprint)));
     facts
 }

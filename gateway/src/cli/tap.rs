@@ -4,13 +4,13 @@ use std::io::Write as _;
 use std::ops::ControlFlow;
 
 use clap::Args;
-use serde_json::Value;
 use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 
 use super::admin_client::{AdminArgs, AdminClient};
 use super::tap_record::{describe, to_json};
 use super::{Exit, GlobalArgs, terminal};
+use crate::admin::TapLine;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -66,40 +66,42 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
 }
 
 impl Printer<'_> {
-    fn print(&mut self, line: &Value) -> ControlFlow<Stop> {
-        if let Some(record) = line.get("message") {
-            let text = if self.arguments.json {
-                to_json(record)
-            } else {
-                describe(record)
-            };
-            self.printed += 1;
-            // A write fails when the reader of a pipe has exited.
-            let is_closed = writeln!(std::io::stdout(), "{text}").is_err();
-            if is_closed || Some(self.printed) == self.arguments.count {
-                return ControlFlow::Break(Stop::Exit(Exit::Success));
+    fn print(&mut self, line: TapLine) -> ControlFlow<Stop> {
+        match line {
+            TapLine::Message(record) => {
+                let text = if self.arguments.json {
+                    to_json(&record)
+                } else {
+                    describe(&record)
+                };
+                self.printed += 1;
+                // A write fails when the reader of a pipe has exited.
+                let is_closed = writeln!(std::io::stdout(), "{text}").is_err();
+                if is_closed || Some(self.printed) == self.arguments.count {
+                    return ControlFlow::Break(Stop::Exit(Exit::Success));
+                }
             }
-        } else if let Some(status) = line.get("status") {
-            self.print_status(status);
-        } else if let Some(end) = line.get("end") {
-            if end["reason"] == "shutdown" {
-                terminal::fail_with("the gateway is shutting down");
-                return ControlFlow::Break(Stop::Exit(Exit::Unreachable));
+            TapLine::Status { state, reason } => self.print_status(&state, reason.as_deref()),
+            TapLine::End { reason } => {
+                if reason == "shutdown" {
+                    terminal::fail_with("the gateway is shutting down");
+                    return ControlFlow::Break(Stop::Exit(Exit::Unreachable));
+                }
+                if reason == "reload" {
+                    terminal::note("the configuration was reloaded");
+                    self.status.clear();
+                }
+                return ControlFlow::Break(Stop::Reopen);
             }
-            if end["reason"] == "reload" {
-                terminal::note("the configuration was reloaded");
-                self.status.clear();
-            }
-            return ControlFlow::Break(Stop::Reopen);
         }
         ControlFlow::Continue(())
     }
 
-    fn print_status(&mut self, status: &Value) {
-        let text = match (status["state"].as_str(), status["reason"].as_str()) {
-            (None | Some("idle" | "flowing"), _) => "running".to_owned(),
-            (Some(state), None) => escape(state),
-            (Some(state), Some(reason)) => escape(&format!("{state}: {reason}")),
+    fn print_status(&mut self, state: &str, reason: Option<&str>) {
+        let text = match (state, reason) {
+            ("idle" | "flowing", _) => "running".to_owned(),
+            (state, None) => escape(state),
+            (state, Some(reason)) => escape(&format!("{state}: {reason}")),
         };
         if text != self.status {
             terminal::note(format!("tapping {}, which is {text}", self.arguments.route));

@@ -4,66 +4,69 @@
 use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::Value;
+use serde_json::json;
 use weida_engine::message::untrusted::{escape, is_printable};
 
-use super::admin_client::as_array;
+use super::admin_client::{escape_optional, variant_name};
+use crate::admin::TestResult;
+use crate::route::tap::{MessageSample, TapRecord};
 
 /// Describes a record: its outcome on the first line, followed by the message.
-pub(super) fn describe(record: &Value) -> String {
-    let text = |key: &str| record[key].as_str().map(escape);
-    let millis = record["received_at_ms"].as_u64().unwrap_or(0);
+pub(super) fn describe(record: &TapRecord) -> String {
     // The formatter fails for years after 9999.
-    let time = UNIX_EPOCH + Duration::from_millis(millis.min(1 << 47));
-    let took = record["seconds"].as_f64();
-    let parts = [
-        Some(humantime::format_rfc3339_millis(time).to_string()),
-        Some(format!(" #{} ", record["number"].as_u64().unwrap_or(0))),
-        text("outcome"),
-        (text("level").or_else(|| text("cause"))).map(|detail| format!(" ({detail})")),
-        took.map(|seconds| format!(" in {:.1} ms", seconds * 1e3)),
-        text("reason").map(|reason| format!(": {reason}")),
-    ];
-    let mut lines = vec![parts.into_iter().flatten().collect::<String>()];
-    let client_id = text("client_id").map(|id| format!("client ID \"{id}\""));
-    let writer = text("writer").map(|name| format!("route {name}"));
-    let broker = text("broker").map(|name| format!("broker {name}"));
-    let sender: Vec<_> = [writer, text("principal"), client_id, broker]
-        .into_iter()
-        .flatten()
-        .collect();
-    if !sender.is_empty() {
-        lines.push(format!("  from   {}", sender.join(", ")));
+    let time = UNIX_EPOCH + Duration::from_millis(record.received_at_ms.min(1 << 47));
+    let time = humantime::format_rfc3339_millis(time);
+    let mut outcome = format!("{time} #{} {}", record.number, variant_name(record.outcome));
+    if let Some(detail) = record.level.as_ref().or(record.cause.as_ref()) {
+        outcome += &format!(" ({detail})");
     }
-    lines.extend(sample_lines("in", &record["input"], &Value::Null));
-    lines.extend(sample_lines("out", &record["output"], &record["input"]));
-    lines.extend(sample_lines("reply", &record["reply"], &Value::Null));
+    if let Some(seconds) = record.seconds {
+        outcome += &format!(" in {:.1} ms", seconds * 1e3);
+    }
+    if let Some(reason) = &record.reason {
+        outcome.extend([": ", reason]);
+    }
+    let mut lines = vec![escape(&outcome)];
+    let sender = [
+        record.writer.as_ref().map(|name| format!("route {name}")),
+        record.principal.clone(),
+        (record.client_id.as_ref()).map(|id| format!("client ID \"{id}\"")),
+        record.broker.as_ref().map(|name| format!("broker {name}")),
+    ];
+    let sender = Vec::from_iter(sender.into_iter().flatten());
+    if !sender.is_empty() {
+        lines.push(format!("  from   {}", escape(&sender.join(", "))));
+    }
+    let input = Some(&record.input);
+    lines.extend(sample_lines("in", input, None));
+    lines.extend(sample_lines("out", record.output.as_ref(), input));
+    lines.extend(sample_lines("reply", record.reply.as_ref(), None));
     lines.join("\n")
 }
 
 /// Describes the result of a route test in the form of [`describe`], followed by each part and by
 /// each reader of its path.
-pub(super) fn describe_test(result: &Value) -> String {
-    let text = |value: &Value| escape(value.as_str().unwrap_or_default());
-    let parts = as_array(&result["parts"]);
-    let mut outcome = match &*text(&result["result"]) {
-        _ if !parts.is_empty() => "would be split".to_owned(),
+pub(super) fn describe_test(result: &TestResult) -> String {
+    let mut outcome = match &*result.result {
+        _ if !result.parts.is_empty() => "would be split".to_owned(),
         "sent" => "would be delivered".to_owned(),
         "no-match" => "would not match".to_owned(),
         other => format!("would be {other}"),
     };
-    if parts.is_empty() && result["reason"].is_string() {
-        outcome = format!("{outcome}: {}", text(&result["reason"]));
+    if let Some(reason) = &result.reason
+        && result.parts.is_empty()
+    {
+        outcome.extend([": ", reason]);
     }
-    let mut lines = vec![outcome];
-    lines.extend(sample_lines("in", &result["input"], &Value::Null));
-    lines.extend(sample_lines("out", &result["output"], &Value::Null));
-    lines.extend(labeled("key", result["ordering_key"].as_str().map(escape)));
-    for (number, part) in (1..).zip(parts) {
+    let mut lines = vec![escape(&outcome)];
+    lines.extend(sample_lines("in", result.input.as_ref(), None));
+    lines.extend(sample_lines("out", result.output.as_ref(), None));
+    lines.extend(labeled("key", result.ordering_key.as_deref().map(escape)));
+    for (number, part) in (1..).zip(&result.parts) {
         lines.push(format!("#{number} {}", describe_test(part)));
     }
-    for reader in as_array(&result["readers"]) {
-        let name = text(&reader["route"]);
+    for reader in &result.readers {
+        let name = escape_optional(reader.route.as_ref());
         let nested = describe_test(reader).replace('\n', "\n  ");
         lines.push(format!("  reader {name}: {nested}"));
     }
@@ -71,17 +74,21 @@ pub(super) fn describe_test(result: &Value) -> String {
 }
 
 /// Returns the lines of a message, without its content if `earlier` has the same.
-fn sample_lines(label: &str, sample: &Value, earlier: &Value) -> Vec<String> {
-    if sample.is_null() {
+fn sample_lines(
+    label: &str,
+    sample: Option<&MessageSample>,
+    earlier: Option<&MessageSample>,
+) -> Vec<String> {
+    let Some(sample) = sample else {
         return Vec::new();
-    }
-    let text = |key: &str| sample[key].as_str().map(escape);
-    let mut lines = Vec::from_iter(text("request").or_else(|| text("topic")));
-    lines.retain(|name| !name.is_empty());
-    if earlier.is_null() || content(sample) != content(earlier) {
+    };
+    let name = sample.request.as_deref().or(sample.topic.as_deref());
+    let mut lines = Vec::from_iter(name.filter(|name| !name.is_empty()).map(escape));
+    if earlier.is_none_or(|earlier| content(sample) != content(earlier)) {
         lines.extend(content(sample));
     }
-    [labeled("to", text("destination")), labeled(label, lines)].concat()
+    let destination = sample.destination.as_deref().map(escape);
+    [labeled("to", destination), labeled(label, lines)].concat()
 }
 
 /// Indents `lines`, with `label` in front of the first.
@@ -91,30 +98,28 @@ fn labeled(mut label: &str, lines: impl IntoIterator<Item = String>) -> Vec<Stri
 }
 
 /// Returns the lines for the content type, the headers and the payload of a message.
-fn content(sample: &Value) -> Vec<String> {
-    let text = |value: &Value| value.as_str().map(escape);
-    let content_type = text(&sample["content_type"]).map(|name| format!("content type: {name}"));
-    let headers = as_array(&sample["headers"]).iter();
-    let headers = headers.filter_map(|pair| Some([text(&pair[0])?, text(&pair[1])?].join(": ")));
-    let start = text(&sample["payload"]);
-    let start = start.or_else(|| text(&sample["payload_hex"]).map(|hex| format!("hex {hex}")));
-    let start = start.unwrap_or_default();
-    let size = &sample["payload_bytes"];
-    let payload = if size == 0 {
-        "(empty payload)".to_owned()
-    } else if sample["truncated"] == true {
-        format!("{start} (truncated; the payload has {size} bytes)")
-    } else {
-        start
+fn content(sample: &MessageSample) -> Vec<String> {
+    let content_type = sample.content_type.iter();
+    let content_type = content_type.map(|name| format!("content type: {name}"));
+    let headers = sample.headers.iter().map(|pair| pair.join(": "));
+    let start = match (&sample.payload, &sample.payload_hex) {
+        (Some(text), _) => text.clone(),
+        (None, Some(hex)) => format!("hex {hex}"),
+        (None, None) => String::new(),
     };
-    let lines = content_type.into_iter().chain(headers);
-    lines.chain([payload]).collect()
+    let payload = match sample.payload_bytes {
+        0 => "(empty payload)".to_owned(),
+        size if sample.truncated => format!("{start} (truncated; the payload has {size} bytes)"),
+        _ => start,
+    };
+    let lines = content_type.chain(headers).chain([payload]);
+    lines.map(|line| escape(&line)).collect()
 }
 
 /// Returns a record as one line of JSON. JSON itself allows some control characters unescaped.
-pub(super) fn to_json(record: &Value) -> String {
+pub(super) fn to_json(record: &TapRecord) -> String {
     let mut json = String::new();
-    for symbol in record.to_string().chars() {
+    for symbol in json!(record).to_string().chars() {
         if is_printable(symbol) {
             json.push(symbol);
         } else {
@@ -127,7 +132,7 @@ pub(super) fn to_json(record: &Value) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, from_value};
 
     use super::*;
 
@@ -135,11 +140,11 @@ mod tests {
     fn unchanged_content_is_printed_once() {
         let sample = |topic| {
             json!({ "topic": topic, "headers": [["site", "7"]], "payload_hex": "ff00",
-                "payload_bytes": 2 })
+                "payload_bytes": 2, "truncated": false })
         };
         let record = json!({
             "number": 3, "received_at_ms": 1500, "outcome": "delivered", "level": "accepted",
-            "seconds": 0.0012, "principal": "user:ann", "client_id": "s1",
+            "seconds": 0.0012, "principal": "user:ann", "client_id": "s1", "attempts": 1,
             "input": sample("plant/a"), "output": sample("plant.a"),
         });
         let expected = [
@@ -150,16 +155,18 @@ mod tests {
             "         hex ff00",
             "  out    plant.a",
         ];
-        assert_eq!(describe(&record), expected.join("\n"));
+        assert_eq!(describe(&from_value(record).unwrap()), expected.join("\n"));
     }
 
     #[test]
     fn no_field_can_control_the_terminal() {
         let evil = "\u{1b}[2J\u{9b}\u{7f}\r\n\u{202e}ä";
         let sample = json!({ "topic": evil, "content_type": evil, "headers": [[evil, evil]],
-            "payload": evil, "payload_bytes": 9 });
-        let record = json!({ "outcome": evil, "reason": evil, "principal": evil,
-            "client_id": evil, "input": sample, "reply": sample });
+            "payload": evil, "payload_bytes": 9, "truncated": false });
+        let record = json!({ "outcome": "dropped", "reason": evil, "principal": evil,
+            "client_id": evil, "input": sample, "reply": sample, "number": 1, "attempts": 1,
+            "received_at_ms": 0 });
+        let record: TapRecord = from_value(record).unwrap();
         let text = describe(&record);
         assert!(
             text.contains(r"\u{1b}[2J\u{9b}\u{7f}\r\n\u{202e}ä"),
@@ -170,6 +177,6 @@ mod tests {
         for output in [&text, &json] {
             assert!(!output.contains(['\u{1b}', '\u{9b}', '\u{7f}', '\r', '\u{202e}']));
         }
-        assert_eq!(serde_json::from_str::<Value>(&json).unwrap(), record);
+        assert_eq!(serde_json::from_str::<Value>(&json).unwrap(), json!(record));
     }
 }

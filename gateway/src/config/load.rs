@@ -16,7 +16,7 @@ use weida_engine::report;
 use super::cluster_table;
 use super::last_run::{ARRAYS, TABLES};
 use super::service::{SYSTEM_FILE, is_service_file};
-use super::settings::Settings;
+use super::settings::{Setting, Settings};
 use super::{
     Config, GatewayTable, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits,
     machine, peers, process, schema, telemetry, variables,
@@ -111,6 +111,27 @@ pub struct ConfigSource {
     /// The validated contents of the files that these refer to. Outside a cluster, it is empty until
     /// the process adds the files that it watches.
     pub snapshot: FileSnapshot,
+}
+
+impl ConfigSource {
+    /// Returns the values of override variables whose keys have changed in the files since `earlier`.
+    pub(crate) fn overridden_edits(&self, earlier: &Self) -> Vec<&Setting> {
+        let settings = self.settings.all().iter();
+        let mut overrides = Vec::from_iter(settings.filter(|setting| setting.is_override()));
+        if overrides.is_empty() || self.files == earlier.files {
+            return Vec::new();
+        }
+        let edits = earlier.file_settings().changes(&self.file_settings());
+        overrides.retain(|setting| edits.iter().any(|edit| edit.path == setting.path));
+        overrides
+    }
+
+    /// Returns the values in the files, without overrides.
+    fn file_settings(&self) -> Settings {
+        let mut input = self.input.clone();
+        (input.environment).retain(|(name, _)| !name.starts_with(OVERRIDE_PREFIX));
+        Settings::from_root(&merge(&input, &self.files, &mut Diagnostics::default()))
+    }
 }
 
 /// The paths and contents of the main file and of those in `conf.d`.

@@ -1,7 +1,7 @@
 //! Derives the keys of the book's reference and of the man page, and the default values, from the
 //! JSON schemas.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 use weida_engine::adapter::{AnyAdapter, AnyEnd};
@@ -182,7 +182,7 @@ pub fn default_file(adapters: &[AnyAdapter]) -> String {
 }
 
 /// A key that the configuration does not set.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DefaultKey {
     /// The path of the key.
     pub path: String,

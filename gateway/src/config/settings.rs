@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use data_encoding::HEXLOWER;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
@@ -44,7 +44,7 @@ const RESTART_KEYS: &[&str] = &[
 ];
 
 /// One value of the configuration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Setting {
     /// The path of the key. A table in an array is identified by its name, as in
     /// `route.readings.timeout`.
@@ -61,12 +61,19 @@ pub struct Setting {
     location: Location,
 }
 
+impl Setting {
+    /// Returns whether the value comes from a variable that overrides the files.
+    pub(crate) fn is_override(&self) -> bool {
+        self.origin.starts_with('$')
+    }
+}
+
 /// All written values in file order. Defaults are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings(Vec<Setting>);
 
 /// A key whose value differs between two configurations.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Change {
     /// The path of the key.
     pub path: String,

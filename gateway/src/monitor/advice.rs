@@ -19,7 +19,7 @@ struct AdvisedKey {
 const KEYS: [AdvisedKey; 7] = [
     AdvisedKey {
         mention: "`overflow = \"spill\"`",
-        is_accepted: |route| has_table(route) && can_spill(route),
+        is_accepted: can_spill,
     },
     AdvisedKey {
         mention: "`ordering_key`",
@@ -52,8 +52,10 @@ fn has_table(route: &RouteConfig) -> bool {
     route.dead_letter_origin().is_none() && route.replies_of().is_none() && !route.is_peer_writer()
 }
 
-fn can_spill(route: &RouteConfig) -> bool {
-    route.sink.handover.spool.is_yes()
+/// Returns whether `check` would accept `overflow = "spill"` as a new key of `route`.
+pub(crate) fn can_spill(route: &RouteConfig) -> bool {
+    has_table(route)
+        && route.sink.handover.spool.is_yes()
         && !route.route.is_request
         && route.settings.overflow != Overflow::Spill
         && route.route.ack_on != AckOn::Processed

@@ -12,7 +12,7 @@ mod timers;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, SystemTime};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -71,7 +71,7 @@ pub(super) const SESSIONS_NOT_PERSISTED: &str =
     "the store cannot write; sessions are not being persisted";
 
 /// A condition that needs an operator's attention.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Alarm {
     /// The kind of alarm, such as `broker_down`. `docs/operations/alarms.md` lists them.
     #[schema(value_type = String)]
@@ -81,8 +81,10 @@ pub struct Alarm {
     /// The affected broker, route or listener.
     pub subject: String,
     /// Description of the problem.
+    #[serde(default)]
     pub message: String,
     /// What to do about it. Empty if that is not known.
+    #[serde(default)]
     pub remedy: String,
 }
 

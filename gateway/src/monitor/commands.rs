@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 use utoipa::ToSchema;
-use weida_engine::config::Diagnostic;
+use weida_engine::config::{Diagnostic, Severity};
 
 use crate::config::settings::Change;
 
@@ -27,7 +27,7 @@ pub enum Command {
 }
 
 /// Result of a reload.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "result", rename_all = "lowercase")]
 pub enum ReloadResult {
     /// The new configuration is active.
@@ -43,18 +43,18 @@ pub enum ReloadResult {
         generation: u64,
     },
     /// The new configuration was rejected and the previous one remains active.
+    #[serde(skip_deserializing)]
     Rejected {
         /// Generation of the active configuration.
         generation: u64,
         /// Why the configuration was rejected.
-        #[schema(value_type = Vec<DiagnosticSchema>)]
         findings: Vec<Diagnostic>,
     },
 }
 
 /// A configuration error or warning.
 // Describes `Diagnostic`, whose crate does not depend on utoipa.
-#[derive(Debug, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Diagnostic)]
 pub struct DiagnosticSchema {
     /// Stable code, such as `E003` or `W001`.
@@ -73,6 +73,25 @@ pub struct DiagnosticSchema {
     pub message: String,
     /// How to fix it.
     pub help: String,
+}
+
+impl From<Diagnostic> for DiagnosticSchema {
+    fn from(diagnostic: Diagnostic) -> Self {
+        let severity = match diagnostic.severity {
+            Severity::Error => "error",
+            Severity::Warning => "warning",
+        };
+        Self {
+            code: diagnostic.code.to_owned(),
+            severity: severity.to_owned(),
+            file: diagnostic.file,
+            line: diagnostic.line,
+            col: diagnostic.col,
+            path: diagnostic.path,
+            message: diagnostic.message,
+            help: diagnostic.help,
+        }
+    }
 }
 
 impl ReloadResult {

@@ -45,7 +45,7 @@ pub(crate) struct FillLevel {
     /// The configured limit for `bytes`.
     pub(super) max_bytes: u64,
     /// The used share of the nearest limit. Backlogs stop at 0.92 of the store, and at 1 otherwise.
-    pub(super) fill_ratio: f64,
+    pub(crate) fill_ratio: f64,
     /// The key of the nearest limit, such as `store.max_bytes` or `store.min_free_disk`.
     limit: String,
     /// The number of messages, if that is the nearest limit.

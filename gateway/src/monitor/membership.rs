@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::adapter::members::{GatewayRole, GatewayView};
@@ -11,7 +11,8 @@ use weida_engine::metrics::DescriptorEncoder;
 use super::{Alarm, GatewayState};
 
 /// The gateway's place in its cluster.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
 pub struct ClusterView {
     /// `cluster.name`.
     pub name: String,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use arc_swap::ArcSwapOption;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use weida_engine::metrics::{Counter, MetricsScope, RELOADS};
 
 use crate::config::ConfigSource;
@@ -18,6 +18,7 @@ pub struct ReloadStatus {
     last: ArcSwapOption<(SystemTime, bool)>,
     file_problem: ArcSwapOption<String>,
     loaded: ArcSwapOption<ConfigSource>,
+    overridden_edits: ArcSwap<Vec<String>>,
 }
 
 impl ReloadStatus {
@@ -30,6 +31,7 @@ impl ReloadStatus {
             last: ArcSwapOption::empty(),
             file_problem: ArcSwapOption::empty(),
             loaded: ArcSwapOption::empty(),
+            overridden_edits: ArcSwap::default(),
         }
     }
 
@@ -74,6 +76,16 @@ impl ReloadStatus {
     /// Records a reload that found no change.
     pub fn record_unchanged(&self) {
         self.record(&self.unchanged, true);
+    }
+
+    /// Records a sentence for each edit of the last reload that a variable overrides.
+    pub(crate) fn record_overridden_edits(&self, edits: Vec<String>) {
+        self.overridden_edits.store(Arc::new(edits));
+    }
+
+    /// Returns the sentences of [`record_overridden_edits`](Self::record_overridden_edits).
+    pub(crate) fn overridden_edits(&self) -> Vec<String> {
+        self.overridden_edits.load().to_vec()
     }
 
     /// Records a rejected reload.

@@ -1,6 +1,6 @@
 //! Retires the gateway, and lists the messages that deleting it would leave behind.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
@@ -12,29 +12,29 @@ use crate::route::registry::RouteRegistry;
 use crate::route::writers_first;
 
 /// The progress of a retirement.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct RetirementStatus {
-    state: RetirementState,
+    pub(crate) state: RetirementState,
     /// The work that is left. Empty unless `state` is `retiring`.
-    remaining: Vec<RemainingWork>,
+    pub(crate) remaining: Vec<RemainingWork>,
 }
 
 /// `serving` before a retirement, `retiring` while work is left, and otherwise `retired`.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
-enum RetirementState {
+pub(crate) enum RetirementState {
     Serving,
     Retiring,
     Retired,
 }
 
 /// One reason why the gateway cannot be deleted yet.
-#[derive(Debug, Serialize, ToSchema)]
-struct RemainingWork {
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct RemainingWork {
     /// The route, broker, queue or listener, for example `route up`.
-    subject: String,
+    pub(crate) subject: String,
     /// A description of the work.
-    reason: String,
+    pub(crate) reason: String,
 }
 
 impl GatewayState {

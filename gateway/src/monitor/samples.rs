@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tracing::info;
@@ -22,12 +22,13 @@ use super::history::{HistoryRange, Impact, TrafficHistory, TrafficRate, TrafficS
 use super::impact::backlog;
 use super::losses::{Loss, LossLedger};
 use super::unmatched::MatchWatches;
+use super::unmatched_topics::UnmatchedLog;
 
 /// How long a route keeps showing the error that caused a message to be dropped or dead-lettered.
 const LOSS_ERROR_DURATION: Duration = Duration::from_secs(60);
 
 /// The most recent error, which may since have been resolved.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LastError {
     /// When the error occurred, to the second. For one that repeats, when it began.
     pub at: String,
@@ -76,6 +77,7 @@ pub struct Monitor {
     alarms: Mutex<Alarms>,
     pub(super) fill_trends: Mutex<FillTrends>,
     pub(super) watches: Mutex<MatchWatches>,
+    pub(super) unmatched_log: Mutex<UnmatchedLog>,
 }
 
 impl Monitor {
@@ -245,6 +247,7 @@ impl Monitor {
         }
         self.sample_brokers(state);
         state.sample_topics(now);
+        state.sample_unmatched_topics(now);
         state.session_pages.expire(now);
         self.alarms.lock().evaluate(state, &losses, now);
     }

@@ -18,12 +18,24 @@ use super::sessions::SessionInfo;
 /// How long a snapshot serves further pages.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
-/// What sessions are sorted by.
-#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
+/// What sessions are sorted by, the most first.
+#[derive(Debug, Clone, Copy, Deserialize, ToSchema, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum SessionOrder {
     Messages,
     Bytes,
+    Absence,
+}
+
+impl SessionOrder {
+    /// Returns the key by which sessions are sorted.
+    pub(crate) const fn key(self, session: &SessionInfo) -> Reverse<Option<u64>> {
+        Reverse(match self {
+            Self::Messages => Some(session.sent_messages),
+            Self::Bytes => Some(session.sent_bytes),
+            Self::Absence => session.absent_seconds,
+        })
+    }
 }
 
 /// The place of a session in a list. It has no counters, because those keep growing.
@@ -49,14 +61,9 @@ impl fmt::Display for Cursor {
     }
 }
 
-/// Returns the key by which sessions are sorted.
-const fn rank(session: &SessionInfo, order: Option<SessionOrder>) -> (Reverse<u64>, u64) {
-    let sent = match order {
-        None => 0,
-        Some(SessionOrder::Messages) => session.sent_messages,
-        Some(SessionOrder::Bytes) => session.sent_bytes,
-    };
-    (Reverse(sent), session.number)
+/// Returns a key that differs for all sessions.
+fn rank(session: &SessionInfo, order: Option<SessionOrder>) -> impl Ord + use<> {
+    (order.map(|order| order.key(session)), session.number)
 }
 
 /// All sessions at one moment.
@@ -64,8 +71,8 @@ const fn rank(session: &SessionInfo, order: Option<SessionOrder>) -> (Reverse<u6
 pub(crate) struct SessionSnapshot {
     taken_at: Instant,
     sessions: Vec<SessionInfo>,
-    /// The indexes of the sessions, in the order of numbers, messages and bytes.
-    orders: [OnceLock<Vec<usize>>; 3],
+    /// The indexes of the sessions, in the order of numbers, messages, bytes and absence.
+    orders: [OnceLock<Vec<usize>>; 4],
 }
 
 impl SessionSnapshot {
@@ -149,12 +156,13 @@ mod tests {
     use super::*;
 
     /// Returns sessions with these numbers. The higher its number, the more bytes a session has sent,
-    /// and odd ones have sent a message.
+    /// odd ones have sent a message, and those from 4 on are absent.
     fn sessions(numbers: impl IntoIterator<Item = u64>) -> Vec<SessionInfo> {
-        let session = |number| SessionInfo {
+        let session = |number: u64| SessionInfo {
             number,
             sent_messages: number % 2,
             sent_bytes: number,
+            absent_seconds: number.checked_sub(4),
             ..SessionInfo::default()
         };
         numbers.into_iter().map(session).collect()
@@ -168,6 +176,7 @@ mod tests {
             (None, [1, 2, 3, 4, 5]),
             (Some(SessionOrder::Messages), [1, 3, 5, 2, 4]),
             (Some(SessionOrder::Bytes), [5, 4, 3, 2, 1]),
+            (Some(SessionOrder::Absence), [5, 4, 1, 2, 3]),
         ] {
             let mut listings = 0;
             let mut cursor: Option<String> = None;

@@ -4,7 +4,10 @@
 //! Each adapter numbers its own sessions below 2^40, and the higher bits identify the adapter.
 //! Clients in the [`ClientRegistry`] have numbers above all of those.
 
-use serde::Serialize;
+use std::collections::HashSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::Principal;
@@ -20,7 +23,8 @@ const SESSION_BITS: u32 = 40;
 const REGISTRY_BASE: u64 = 1 << (SESSION_BITS + 8);
 
 /// A client session on a listener.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
 pub struct SessionInfo {
     /// Session number, assigned by the gateway.
     pub number: u64,
@@ -40,6 +44,8 @@ pub struct SessionInfo {
     pub connected: bool,
     /// Seconds since the client connected.
     pub for_seconds: Option<u64>,
+    /// Seconds since the client left, also while the gateway was stopped. Absent while it is connected.
+    pub absent_seconds: Option<u64>,
     /// Seconds since the client last sent data. Some protocols do not count heartbeats.
     pub silent_seconds: Option<u64>,
     /// Messages sent to the client and not yet acknowledged.
@@ -57,6 +63,11 @@ pub struct SessionInfo {
 }
 
 impl SessionInfo {
+    /// Returns whether the client has been absent for at least `absence`.
+    pub(crate) fn is_absent_for(&self, absence: Duration) -> bool {
+        self.absent_seconds >= Some(absence.as_secs())
+    }
+
     fn new(base: u64, protocol: &str, session: ClientSession) -> Self {
         let (age, silence) = session.ages.unzip();
         Self {
@@ -69,6 +80,7 @@ impl SessionInfo {
             address: session.address,
             connected: session.connected,
             for_seconds: age.map(|age| age.as_secs()),
+            absent_seconds: session.absence.map(|absence| absence.as_secs()),
             silent_seconds: silence.map(|silence| silence.as_secs()),
             in_flight: session.load.in_flight as u64,
             filters: session.load.filters as u64,
@@ -94,6 +106,7 @@ fn registered_session(number: u64, client: &dyn Client) -> ClientSession {
         address: session.address.clone(),
         connected: true,
         ages: Some(client.activity().ages(Instant::now())),
+        absence: None,
         load: client.load(),
         sent: client.sent(),
     }
@@ -186,6 +199,22 @@ impl GatewayState {
             self.session_base(&component.adapter) == number - local_number
                 && component.handle.end_session(local_number, purge)
         })
+    }
+
+    /// Deletes those of the sessions `numbers` whose clients are still absent, and have been for at
+    /// least `absence`. Returns how many.
+    pub(crate) fn delete_absent_sessions(&self, numbers: &[u64], absence: Duration) -> usize {
+        let mut deleted = 0;
+        for component in self.components().iter() {
+            if component.adapter.role != RoleKind::Listener {
+                continue;
+            }
+            let base = self.session_base(&component.adapter);
+            let local_numbers = numbers.iter().filter_map(|number| number.checked_sub(base));
+            let local_numbers = HashSet::from_iter(local_numbers);
+            deleted += (component.handle).delete_absent_sessions(&local_numbers, absence);
+        }
+        deleted
     }
 
     /// Returns the offset that is added to an adapter's session numbers. It does not change with a

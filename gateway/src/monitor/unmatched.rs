@@ -1,19 +1,17 @@
-//! Finds the routes that have matched no message, and topics that resemble their filters.
+//! Finds the routes that have matched no message, although messages seem to be meant for them.
 //!
-//! Topics are sampled only at a broker or listener that has such a route, and are suggested only
-//! for its routes. A broker sends only the topics that some route subscribes to. A listener also
-//! sees those that match no route, and the names that it has rejected.
+//! A route that is only quiet gets no hint. The evidence is that `when` has filtered every message,
+//! or that its listener has seen a topic that no route takes and that resembles its filters.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use strsim::osa_distance;
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
-use weida_engine::adapter::setup::{ClientTarget, Selection};
 use weida_engine::adapter::{AnyEnd, RoleKind};
 use weida_engine::engine::Unroutable;
 use weida_engine::metrics::RouteState;
@@ -27,23 +25,21 @@ use crate::route::RouteHandle;
 const MAX_SIMILAR: usize = 3;
 /// The most topics that one sampler collects per second.
 const MAX_SAMPLES: usize = 256;
-/// About how many topics the routes of one source collect per second.
-const MAX_SOURCE_SAMPLES: usize = 1024;
 /// About how often a topic is compared with a filter per second and source.
 const MAX_COMPARISONS: usize = 512;
 /// The number of recent rejections whose names are compared.
 const RECENT_REJECTIONS: usize = 32;
-/// How long a route matches nothing before that is logged, unless a similar topic is seen earlier.
+/// How long `when` must filter every message before that is logged.
 const LOG_DELAY: Duration = Duration::from_secs(30);
 
 /// A hint for a route that has matched no message since it started, or since a reload changed its
 /// source or filters.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Unmatched {
     /// The hint as a sentence, without the topics.
-    message: String,
-    /// Up to three topics seen at the route's source that resemble its filters, the closest first.
-    similar_topics: Vec<String>,
+    pub(crate) message: String,
+    /// Up to three topics seen at the route's listener that resemble its filters, the closest first.
+    pub(crate) similar_topics: Vec<String>,
 }
 
 /// The watch of each route that has a source.
@@ -76,24 +72,20 @@ impl MatchWatch {
         is_unmatched.then_some(received)
     }
 
-    /// Returns the hint, unless the route has a problem that explains the silence.
-    fn hint(&self, state: &GatewayState, route: &RouteHandle, now: Instant) -> Option<Unmatched> {
+    /// Returns the hint, unless the route is only quiet, or has a problem that explains the silence.
+    fn hint(&self, route: &RouteHandle, now: Instant) -> Option<Unmatched> {
         let received = self.unmatched_messages(route)?;
+        if received == 0 && self.similar.is_empty() {
+            return None;
+        }
         if !matches!(route.state(now).0, RouteState::Idle | RouteState::Flowing) {
             return None;
         }
-        let patterns = patterns(route.config()).join("`, `");
-        let detail = match (received, &*patterns) {
-            (1.., _) => format!("all {received} messages were filtered; check `when`"),
-            (0, "") => "no message has arrived".to_owned(),
-            (0, _) => {
-                let advice = self
-                    .similar
-                    .is_empty()
-                    .then(|| broker_advice(state, route.config()));
-                let advice = advice.flatten().unwrap_or_default();
-                format!("no message has arrived for `{patterns}`{advice}")
-            }
+        let detail = if received > 0 {
+            format!("all {received} messages were filtered; check `when`")
+        } else {
+            let patterns = patterns(route.config()).join("`, `");
+            format!("no message has arrived for `{patterns}`")
         };
         let period = match self.baseline.0 {
             0 => "yet",
@@ -118,7 +110,7 @@ impl MatchWatch {
                     edit_distance(source.topics.syntax, pattern, start)
                 }
             };
-            // Another route may have taken a matching message from a shared queue.
+            // A rejected message can have a matching topic.
             if !(has_filters && config.subscribes_to(topic) || patterns.contains(&topic))
                 && let Some(edits) = patterns.iter().filter_map(distance).min()
             {
@@ -129,50 +121,6 @@ impl MatchWatch {
             }
         }
     }
-}
-
-/// Explains why a route that filters at a broker has no similar topics, and how to find them.
-fn broker_advice(state: &GatewayState, config: &RouteConfig) -> Option<String> {
-    let from = config.from.as_ref()?;
-    let source = &config.source;
-    let mut filters = source.topics.filters.iter().chain(&source.topics.prefixes);
-    let is_narrow = filters.any(|filter| patterns(config).contains(&filter.as_str()));
-    if from.adapter.role != RoleKind::Broker || !is_narrow {
-        return None;
-    }
-    let name = &*from.instance;
-    let broker = state
-        .brokers()
-        .into_iter()
-        .find(|other| *other.name == *name)?;
-    let command = broker
-        .address
-        .and_then(|urls| subscribe_command(from, source.topics.syntax, &urls));
-    let advice = command.map_or_else(
-        || "compare the filter with the publisher's topics".to_owned(),
-        |command| format!("`{command}` shows all topics"),
-    );
-    Some(format!(
-        "; the gateway sees only what it subscribes to at `{name}`; {advice}"
-    ))
-}
-
-/// Returns a shell command that subscribes to all topics at the first of the comma-separated `urls`.
-fn subscribe_command(from: &AnyEnd, syntax: &TopicSyntax, urls: &str) -> Option<String> {
-    let setup = from.adapter.setup?;
-    let url = urls.split(',').next()?;
-    let (scheme, authority) = url.split_once("://")?;
-    let scheme = setup.schemes.iter().find(|known| known.written == scheme)?;
-    let (host, port) = authority.rsplit_once(':')?;
-    (setup.sink.client)(&ClientTarget {
-        host: host.trim_matches(['[', ']']),
-        port: port.parse().ok()?,
-        tls: scheme.tls,
-        url,
-        login: None,
-        selection: &Selection::default(),
-        topic: syntax.wildcards()[1]?,
-    })
 }
 
 /// Returns the parts of `from` that decide which messages arrive.
@@ -226,7 +174,7 @@ impl GatewayState {
     /// Returns the hint for a route that has matched nothing.
     pub(crate) fn unmatched(&self, route: &RouteHandle, now: Instant) -> Option<Unmatched> {
         let watches = self.monitor.watches.lock();
-        watches.get(route.id())?.hint(self, route, now)
+        watches.get(route.id())?.hint(route, now)
     }
 
     /// Compares the sampled topics with the routes that have matched nothing, logs each such route
@@ -254,11 +202,13 @@ impl GatewayState {
                 }
             };
             watches.insert(route.id().clone(), watch);
-            let is_listener = from.adapter.role == RoleKind::Listener;
-            let source = (is_listener, &*from.instance, &config.source.address);
-            by_source.entry(source).or_default().push(route);
+            // A broker sends only the topics that some route takes.
+            if from.adapter.role == RoleKind::Listener {
+                let source = (&*from.instance, &config.source.address);
+                by_source.entry(source).or_default().push(route);
+            }
         }
-        for ((is_listener, name, _), routes) in by_source {
+        for ((name, _), routes) in by_source {
             let is_silent = |route: &&&Arc<RouteHandle>| {
                 watches[route.id()].unmatched_messages(route) == Some(0)
             };
@@ -266,11 +216,9 @@ impl GatewayState {
             let budget = if silent.is_empty() { 0 } else { MAX_SAMPLES };
             let mut topics = Vec::<Box<str>>::new();
             for stats in routes.iter().map(|route| route.stats()) {
-                let share = budget.min(MAX_SOURCE_SAMPLES.div_ceil(routes.len()));
-                topics.extend(stats.received_topics.take(share));
                 topics.extend(stats.unrouted_topics.take(budget));
             }
-            if is_listener && !silent.is_empty() {
+            if !silent.is_empty() {
                 let mut entries = self.rejection_log().before(u64::MAX, RECENT_REJECTIONS);
                 // The routes of weida listeners name no listener.
                 entries.retain(|entry| entry.listener == name || name.is_empty());
@@ -296,10 +244,9 @@ impl GatewayState {
             if let Some(watch) = watches.get_mut(route.id())
                 && !watch.is_logged
                 && (now >= watch.since + LOG_DELAY || !watch.similar.is_empty())
-                && let Some(hint) = watch.hint(self, route, now)
+                && let Some(hint) = watch.hint(route, now)
             {
                 watch.is_logged = true;
-                // The topics are left out, because the log may have more readers than the API.
                 info!(
                     code = "RTE021", route = %route.name(),
                     similar_topics = hint.similar_topics.len(), "route {}", hint.message

@@ -122,12 +122,29 @@ impl Preparer {
             Err(errors) if trigger == Trigger::Timer => self.prepare_usable(&config, errors),
             result => result,
         }?;
+        if trigger == Trigger::Request {
+            self.report_overridden_edits(&config);
+        }
         if trigger == Trigger::Request && !config.is_in_cluster() {
             // The second phase cannot fail, and must not block.
             self.phase.begin(Step::Record);
             config.record_run();
         }
         Ok(next)
+    }
+
+    fn report_overridden_edits(&self, config: &Config) {
+        let mut edits = Vec::new();
+        for setting in config.loaded.overridden_edits(&self.config.loaded) {
+            let key = &setting.path;
+            let variable = setting.origin.trim_start_matches('$');
+            warn!(code = "LIF024", %key, variable, "a variable overrides the edited key");
+            edits.push(format!(
+                "the edit of `{key}` has no effect, because the gateway's variable {variable} \
+                 overrides it; change or unset that, and restart the gateway"
+            ));
+        }
+        self.state.reloads().record_overridden_edits(edits);
     }
 
     /// Prepares those changes of watched files that work by themselves. A broken certificate must

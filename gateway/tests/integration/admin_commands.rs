@@ -338,6 +338,36 @@ async fn sessions_lists_and_disconnects_clients() {
 }
 
 #[tokio::test]
+async fn purge_of_absent_sessions_spares_connected_clients() {
+    let gateway = Operator::start(ROUTE).await;
+    let ends = "devices plant/# → devices site/{topic}";
+    for command in ["status", "routes list", "check"] {
+        gateway.assert_output(command, 0, ends);
+    }
+    let _connected = gateway.connect();
+    let mut tool = TcpStream::connect(gateway.listener).unwrap();
+    let persistent = b"\x10\x10\x00\x04MQTT\x04\x00\x00\x3c\x00\x04tool";
+    assert_response(&mut tool, persistent, [0x20, 2, 0, 0]);
+    drop(tool);
+    let first = || gateway.json("sessions --sort absence --json")["sessions"][0].take();
+    assert!(eventually(|| first()["absent_seconds"].is_u64(), TIMEOUT).await);
+    assert_eq!(first()["unproved_id"], "tool");
+
+    gateway.assert_output("sessions --absent 30d", 0, "no sessions");
+    gateway.assert_output("sessions purge", 2, "PRINCIPAL");
+    for (arguments, count) in [
+        ("purge --absent 30d", 0),
+        ("--absent 30d purge anonymous", 0),
+        ("purge user:ann --absent 0s", 0),
+        ("purge --absent 0s", 1),
+    ] {
+        let deleted = format!("sessions deleted: {count}");
+        gateway.assert_output(&format!("sessions {arguments}"), 0, &deleted);
+    }
+    assert_eq!(first()["unproved_id"], "sensor");
+}
+
+#[tokio::test]
 async fn stored_dead_letters_show_after_a_restart_and_belong_to_their_route() {
     let mut gateway = Operator::start(&format!("{ROUTE}overflow = 'block'")).await;
     assert_response(

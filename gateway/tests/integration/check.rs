@@ -131,17 +131,28 @@ fn valid_files_produce_no_diagnostics() {
 fn check_prints_the_guarantee_of_each_route() {
     let output = check(&tests_dir().join("good"), &["--config", "every-key.toml"]);
     let printed = stdout(&output);
-    for line in [
-        "route push: at-least-once (the source is acknowledged after the destination accepts the \
-         message); ordered per key",
-        "route publish: at-most-once (weida subscribers do not acknowledge); ordered per topic, \
-         except at a receiver built on the published `weida` crate",
-        "route ask: at-least-once (the source is acknowledged after the reply arrives); \
-         requests are not ordered",
+    for (route, statement) in [
+        (
+            "push",
+            "the source is acknowledged after the destination accepts the message",
+        ),
+        ("push", "ordered per key"),
+        (
+            "publish",
+            "at-most-once (weida subscribers do not acknowledge)",
+        ),
+        (
+            "publish",
+            "ordered per topic, except at a receiver built on the published `weida` crate",
+        ),
+        ("ask", "the source is acknowledged after the reply arrives"),
+        ("ask", "requests are not ordered"),
     ] {
+        let mut lines = printed.lines().filter_map(|line| line.split_once(": "));
+        let (routes, _) = lines.find(|(_, text)| *text == statement).expect(statement);
         assert!(
-            printed.lines().any(|printed| printed == line),
-            "{line}\n{printed}"
+            routes.split([' ', ',']).any(|name| name == route),
+            "{statement}\n{printed}"
         );
     }
     assert!(printed.contains("except across the members of a queue group"));
@@ -164,10 +175,8 @@ fn check_says_that_only_the_published_crate_needs_per_key_ordering() {
         );
         std::fs::write(folder.path().join("push.toml"), config).unwrap();
         let output = check(folder.path(), &["--config", "push.toml"]);
-        let expected = format!(" ordered per topic{exception}");
-        let printed = stdout(&output);
-        let mut clauses = printed.split([';', '\n']);
-        assert!(clauses.any(|clause| clause == expected), "{output:?}");
+        let expected = format!("  ordered per topic{exception}\n");
+        assert!(stdout(&output).contains(&expected), "{output:?}");
     }
 }
 
@@ -206,6 +215,49 @@ fn check_says_where_messages_wait_and_how_many_bytes_fit() {
         std::fs::write(folder.path().join("outage.toml"), config).unwrap();
         let output = check(folder.path(), &["--config", "outage.toml"]);
         assert!(stdout(&output).contains(expected), "{output:?}");
+    }
+}
+
+#[test]
+fn check_names_the_time_limit_and_the_key_that_lifts_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let minute =
+        "expire after a minute, unless they are retained; `overflow = \"spill\"` keeps them";
+    let topic = "from = { broker = 'plant', topic = 'a/#' }";
+    for (from, keys, expected) in [
+        (topic, "", Some(minute)),
+        (
+            "from = { broker = 'nats', subject = 'a.>' }",
+            "",
+            Some(minute),
+        ),
+        (topic, "overflow = 'spill'", None),
+        (topic, "timeout = '20s'", Some("waits at most 20s")),
+        ("from = { broker = 'rabbit', queue = 'in' }", "", None),
+    ] {
+        let config = format!(
+            "broker = [{{ name = 'plant', url = 'mqtt://localhost' }},
+                       {{ name = 'cloud', url = 'mqtt://cloud' }},
+                       {{ name = 'nats', url = 'nats://localhost' }},
+                       {{ name = 'rabbit', url = 'amqp://localhost' }}]
+             [[route]]
+             name = 'r'
+             to.broker = 'cloud'
+             {from}
+             {keys}"
+        );
+        std::fs::write(folder.path().join("limit.toml"), config).unwrap();
+        let output = check(folder.path(), &["--config", "limit.toml"]);
+        let printed = stdout(&output);
+        assert!(
+            printed.contains(expected.unwrap_or(": valid; ")),
+            "{output:?}"
+        );
+        assert_eq!(
+            printed.contains("minute"),
+            expected == Some(minute),
+            "{printed}"
+        );
     }
 }
 

@@ -788,10 +788,14 @@ fn commands_page_is_up_to_date() {
         let lines = text(&output.stdout).lines();
         lines.map(str::trim_end).collect::<Vec<_>>().join("\n")
     };
-    // The lines after `Commands:` have the form `  name  description`.
+    // The lines of a list of commands have the form `  name  description`. The program has several
+    // lists, and a command has one.
     let commands = |help: &str| -> Vec<String> {
-        let list = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-        let words = list.take_while(|line| line.starts_with("  "));
+        let lines = help
+            .lines()
+            .skip_while(|line| !["Commands:", "Get started:"].contains(line));
+        let words = lines.take_while(|line| !line.to_lowercase().ends_with("options:"));
+        let words = words.take_while(|line| *line != "Arguments:");
         let words = words.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
         let words = words.filter(|word| !word.is_empty() && *word != "help");
         words.map(str::to_owned).collect()

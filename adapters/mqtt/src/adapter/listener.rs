@@ -4,7 +4,9 @@ mod abandoned;
 mod validate;
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tracing::{error, warn};
 use weida_engine::access::acl::StoredPublish;
@@ -241,6 +243,16 @@ impl Component for MqttServer {
 
     fn end_session(&self, number: u64, purge: bool) -> bool {
         self.session_table().kill(number, purge)
+    }
+
+    fn delete_absent_sessions(&self, numbers: &HashSet<u64>, absence: Duration) -> usize {
+        self.session_table().delete_absent(numbers, absence)
+    }
+
+    fn take_unmatched_topics(&self) -> Vec<(Arc<str>, HashSet<Box<str>>)> {
+        let listeners = self.metrics().into_iter();
+        let topics = listeners.map(|(name, metrics)| (name, metrics.unmatched_topics.take()));
+        topics.collect()
     }
 
     fn is_persisting(&self) -> bool {

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use weida_engine::adapter::{IdConflicts, SlowSubscriber};
+use weida_engine::adapter::{IdConflicts, SlowSubscriber, UnmatchedTopics};
 use weida_engine::metrics::{
     self as general, Histogram, LossCause, MetricsScope, RefusedCause, RefusedOp,
 };
@@ -37,6 +37,7 @@ pub struct ListenerMetrics {
     subacks: Mutex<BTreeMap<u8, Counter>>,
     pub(crate) slow_subscriber: SlowSubscriber,
     pub(crate) id_conflicts: IdConflicts,
+    pub(crate) unmatched_topics: UnmatchedTopics,
     /// Whether the log has a warning that anonymous clients get no persistent session.
     pub(crate) has_warned_of_anonymous_session: AtomicBool,
     /// Sessions with a connection.
@@ -112,6 +113,7 @@ impl ListenerMetrics {
             subacks: Mutex::default(),
             slow_subscriber: SlowSubscriber::default(),
             id_conflicts: IdConflicts::default(),
+            unmatched_topics: UnmatchedTopics::default(),
             has_warned_of_anonymous_session: AtomicBool::new(false),
             sessions: gauge(&general::LISTENER_SESSIONS),
             sessions_connected: Gauge::new(scope, &super::SESSIONS, &[("state", "connected")]),

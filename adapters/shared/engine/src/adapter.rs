@@ -78,7 +78,7 @@ pub use self::spec::{
     ListenerAddresses, LossPolicy, PEER_WRITER_PREFIX, RETURN_SUFFIX, Role, RoleKind, RouteEndSpec,
     RouteSpec, StoreFolder,
 };
-pub use self::stats::{DeliveryReports, LoopKind, RouteStats, TopicSampler};
+pub use self::stats::{DeliveryReports, LoopKind, RouteStats, TopicSampler, UnmatchedTopics};
 #[cfg(feature = "cluster")]
 use crate::cluster::{LogSpec, ReplicatedLog};
 use crate::config::{Config, Diagnostics};

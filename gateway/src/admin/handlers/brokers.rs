@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::{Extension, Json};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
@@ -14,31 +14,32 @@ use crate::admin::problem::Problem;
 use crate::monitor::{BrokerSnapshot, GatewayState, LastError, remedy_of};
 
 /// Status of a broker connection.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
 pub(crate) struct BrokerInfo {
-    name: String,
-    protocol: String,
+    pub(crate) name: String,
+    pub(crate) protocol: String,
     /// Protocol version of the current connection.
-    version: Option<String>,
+    pub(crate) version: Option<String>,
     /// Address of the current connection, or several separated by commas.
-    address: Option<String>,
+    pub(crate) address: Option<String>,
     /// While there is no connection, the configured URLs without secrets, separated by commas.
-    url: Option<String>,
+    pub(crate) url: Option<String>,
     /// `connecting`, `running`, `blocked` or `broken`.
-    state: String,
+    pub(crate) state: String,
     /// Why the broker is not connected.
-    reason: Option<String>,
+    pub(crate) reason: Option<String>,
     /// What to do if that reason lasts, if that is known.
-    remedy: Option<String>,
+    pub(crate) remedy: Option<String>,
     /// Most recent connection error.
-    last_error: Option<LastError>,
+    pub(crate) last_error: Option<LastError>,
     /// Seconds since the last state change.
-    for_seconds: u64,
+    pub(crate) for_seconds: u64,
     /// Number of connections established since startup.
-    connects: u64,
+    pub(crate) connects: u64,
     /// Messages sent to the broker and not yet acknowledged.
-    in_flight: u64,
-    rtt_seconds: Option<f64>,
+    pub(crate) in_flight: u64,
+    pub(crate) rtt_seconds: Option<f64>,
 }
 
 impl BrokerInfo {

@@ -57,47 +57,47 @@ pub(crate) struct TestMessage {
 }
 
 /// How the route would handle the test message.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct TestResult {
     /// Name of the route. Only for a reader.
     #[serde(skip_serializing_if = "Option::is_none")]
-    route: Option<String>,
+    pub(crate) route: Option<String>,
     /// `sent`, `no-match`, `filtered`, `refused`, `dead-lettered`, `dropped`.
-    result: String,
+    pub(crate) result: String,
     /// Why the message would not be sent.
-    reason: Option<String>,
+    pub(crate) reason: Option<String>,
     /// The route's expressions in the order of their evaluation, up to the first that stops the
     /// message.
-    steps: Vec<TestStep>,
+    pub(crate) steps: Vec<TestStep>,
     /// Topic at the destination. For HTTP, the path, and the query if it has placeholders.
-    name: Option<String>,
+    pub(crate) name: Option<String>,
     /// Content type at the destination.
-    content_type: Option<String>,
+    pub(crate) content_type: Option<String>,
     /// Headers at the destination.
-    meta: Vec<(String, String)>,
+    pub(crate) meta: Vec<(String, String)>,
     /// Ordering key, if the route sets one.
-    ordering_key: Option<String>,
+    pub(crate) ordering_key: Option<String>,
     /// Payload at the destination, if the route transforms it and the result is UTF-8.
-    payload: Option<String>,
+    pub(crate) payload: Option<String>,
     /// Payload at the destination in hexadecimal, if the route transforms it to other bytes.
-    payload_hex: Option<String>,
+    pub(crate) payload_hex: Option<String>,
     /// The test message, as a tap shows it. Absent for a part.
-    input: Option<MessageSample>,
+    pub(crate) input: Option<MessageSample>,
     /// What the destination would get, as a tap shows it.
-    output: Option<MessageSample>,
+    pub(crate) output: Option<MessageSample>,
     /// The result for each part, if the route splits the message. `result` is then that of the
     /// first part that is not sent, if any.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(no_recursion)]
-    parts: Vec<Self>,
+    pub(crate) parts: Vec<Self>,
     /// The result of each route that reads the path to which the message is sent.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(no_recursion)]
-    readers: Vec<Self>,
+    pub(crate) readers: Vec<Self>,
 }
 
 /// One evaluated expression.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct TestStep {
     /// Route key that holds the expression, such as `when`.
     key: String,

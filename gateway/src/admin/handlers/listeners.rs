@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weida_engine::metrics::{self, MetricsScope, label};
 
@@ -14,13 +14,14 @@ use crate::admin::problem::Problem;
 use crate::monitor::{BoundAddress, GatewayState, RecentRefusals};
 
 /// Bound address of a listener.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
 pub(crate) struct BoundView {
     pub(crate) name: String,
     pub(crate) protocol: String,
-    address: String,
+    pub(crate) address: String,
     /// What it has refused in the last ten minutes, the commonest cause first.
-    recent_refusals: Vec<RecentRefusals>,
+    pub(crate) recent_refusals: Vec<RecentRefusals>,
 }
 
 impl BoundView {

@@ -2,27 +2,27 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use weida_engine::adapter::OwnPath;
 
 use crate::monitor::GatewayState;
 
 /// A path of the gateway's weida runtime that routes write to.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct PathView {
-    path: String,
+    pub(crate) path: String,
     /// `queue`, or `publish` for any other path, also one with durable subscriptions.
-    kind: &'static str,
+    pub(crate) kind: String,
     /// The routes that write to the path.
-    writers: Vec<String>,
+    pub(crate) writers: Vec<String>,
     /// The routes that read it.
-    readers: Vec<String>,
+    pub(crate) readers: Vec<String>,
     /// The number of peers that subscribe to it or consume it.
-    peers: usize,
+    pub(crate) peers: usize,
     /// A likely mistake of a peer or a durable subscription, such as a filter with `/` or `+`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    warning: Option<String>,
+    pub(crate) warning: Option<String>,
 }
 
 impl PathView {
@@ -50,10 +50,10 @@ impl PathView {
         paths.into_values().collect()
     }
 
-    const fn kind(kind: OwnPath) -> &'static str {
+    fn kind(kind: OwnPath) -> String {
         match kind {
-            OwnPath::Published => "publish",
-            OwnPath::Queue => "queue",
+            OwnPath::Published => "publish".to_owned(),
+            OwnPath::Queue => "queue".to_owned(),
         }
     }
 

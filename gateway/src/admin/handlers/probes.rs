@@ -7,7 +7,7 @@ use axum::Extension;
 use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::admin::access::Caller;
@@ -34,12 +34,13 @@ pub(in crate::admin) async fn livez(State(state): State<Arc<GatewayState>>) -> R
 }
 
 /// Result of the readiness checks.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
 pub(crate) struct Readiness {
     /// Whether the gateway is ready for traffic.
     ready: bool,
     /// Why the gateway is not ready.
-    reasons: Vec<String>,
+    pub(crate) reasons: Vec<String>,
     /// Each check with `ok` or the reason it failed. Only with `?verbose`.
     #[serde(skip_serializing_if = "Option::is_none")]
     checks: Option<BTreeMap<String, String>>,

@@ -19,6 +19,7 @@ use weida_engine::config::Diagnostic;
 use super::brokers::{BrokerInfo, broker_infos};
 use super::listeners::BoundView;
 use super::paths::PathView;
+use super::reload_warnings::StateBeforeReload;
 use super::routes::RouteView;
 use crate::admin::access::Caller;
 use crate::admin::problem::Problem;
@@ -26,7 +27,7 @@ use crate::config::settings::{Change, Setting};
 use crate::config::{DefaultKey, Role, defaults, load_text, needs_restart};
 use crate::monitor::{
     Alarm, ClusterView, Command, CommandError, DiagnosticSchema, FillLevel, GatewayState,
-    RaisedAlarm, ReloadResult, RetirementStatus, StartInfo,
+    RaisedAlarm, ReloadResult, RetirementStatus, StartInfo, UnmatchedTopic,
 };
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::resident_bytes;
@@ -41,61 +42,65 @@ static CHECK_PERMITS: Semaphore = Semaphore::const_new(4);
 const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_mins(10));
 
 /// Status of the gateway.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
 pub(crate) struct Status {
     /// Schema version of this response.
-    schema: u32,
+    pub(crate) schema: u32,
     /// `starting`, `standby`, `ready`, `degraded` (ready or a standby, but with an alarm above
     /// `info`), `unready` (see `/readyz` for the reason), `retiring` or `draining`.
-    state: String,
+    pub(crate) state: String,
     /// `gateway.name`.
-    name: String,
+    pub(crate) name: String,
     /// Gateway version.
-    version: String,
+    pub(crate) version: String,
     /// Fingerprint of the gateway's weida key.
-    fingerprint: String,
+    pub(crate) fingerprint: String,
     /// Generation of the active configuration, starting at 1.
-    generation: u64,
+    pub(crate) generation: u64,
     /// Hash of the active configuration.
-    config_hash: String,
-    uptime_seconds: u64,
+    pub(crate) config_hash: String,
+    pub(crate) uptime_seconds: u64,
     /// Active alarms, the most severe first.
-    alarms: Vec<Alarm>,
+    pub(crate) alarms: Vec<Alarm>,
     /// The last 100 alarms, also of earlier runs. The last to be raised comes first.
-    recent_alarms: Vec<RaisedAlarm>,
+    pub(crate) recent_alarms: Vec<RaisedAlarm>,
     /// The last 20 starts, newest first.
-    recent_starts: Vec<StartInfo>,
+    pub(crate) recent_starts: Vec<StartInfo>,
     /// Messages that were dropped, expired or evicted since startup, in any part of the gateway.
-    lost: u64,
+    pub(crate) lost: u64,
     /// Whether the caller's role allows it only to read.
-    read_only: bool,
+    pub(crate) read_only: bool,
     /// Whether the caller has presented no credentials, and so gets only states and counters.
-    anonymous: bool,
+    pub(crate) anonymous: bool,
     /// Memory in use, if the operating system reports it.
-    memory_bytes: Option<u64>,
+    pub(crate) memory_bytes: Option<u64>,
     /// `limits.memory_high`, if there is a limit.
-    memory_high_bytes: Option<u64>,
+    pub(crate) memory_high_bytes: Option<u64>,
     /// 0 normally, 1 above `memory_high`, 2 above `memory_max`.
-    memory_pressure: u8,
+    pub(crate) memory_pressure: u8,
     /// How full the store is, followed by its parts that have their own limits.
-    store_usage: Vec<FillLevel>,
+    pub(crate) store_usage: Vec<FillLevel>,
     /// The gateway's place in its cluster, if it is in one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    cluster: Option<ClusterView>,
-    listeners: Vec<BoundView>,
-    brokers: Vec<BrokerInfo>,
-    routes: Vec<RouteView>,
-    paths: Vec<PathView>,
+    pub(crate) cluster: Option<ClusterView>,
+    pub(crate) listeners: Vec<BoundView>,
+    pub(crate) brokers: Vec<BrokerInfo>,
+    pub(crate) routes: Vec<RouteView>,
+    pub(crate) paths: Vec<PathView>,
     /// The number of sites.
-    site_count: usize,
+    pub(crate) site_count: usize,
     /// The number of sites that are online.
-    sites_online: usize,
+    pub(crate) sites_online: usize,
     /// Up to 20 sites, those that are offline or unhealthy first. `/api/v1/sites` lists all.
-    sites: Vec<SiteInfo>,
+    pub(crate) sites: Vec<SiteInfo>,
     /// The gateways to which this one is connected.
-    hubs: Vec<HubInfo>,
+    pub(crate) hubs: Vec<HubInfo>,
     /// Recent operations of weida peers that no ACL rule allows.
-    denied_peers: Vec<DeniedPeer>,
+    pub(crate) denied_peers: Vec<DeniedPeer>,
+    /// Up to 100 topics of the last day whose messages no route or subscriber has taken. The latest
+    /// of each listener and path come first.
+    pub(crate) unmatched_topics: Vec<UnmatchedTopic>,
 }
 
 impl Status {
@@ -136,6 +141,7 @@ impl Status {
             sites: sites.into_iter().take(MAX_SITES).cloned().collect(),
             hubs: links.hubs.clone(),
             denied_peers: links.denied.clone(),
+            unmatched_topics: state.unmatched_topics(now),
         }
     }
 }
@@ -159,12 +165,12 @@ pub(in crate::admin) async fn status(
 }
 
 /// The active configuration.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct ConfigView {
     generation: u64,
     hash: String,
     /// Explicitly set values, without secrets.
-    settings: Vec<Setting>,
+    pub(crate) settings: Vec<Setting>,
     /// Defaults of the keys that are not set, except those derived from other keys.
     defaults: Vec<DefaultKey>,
 }
@@ -251,15 +257,26 @@ fn command_rejected(error: CommandError) -> Problem {
     Problem::busy(error.to_string())
 }
 
+/// The result of a reload that was not rejected.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ReloadResponse {
+    #[serde(flatten)]
+    pub(crate) result: ReloadResult,
+    /// Edits that have no effect because a variable overrides them, and state that is left behind.
+    #[serde(default)]
+    pub(crate) warnings: Vec<String>,
+}
+
 /// Reloads the configuration, like SIGHUP, and waits for the result.
 #[utoipa::path(post, path = "/api/v1/reload", tag = "process",
-    responses((status = 200, body = ReloadResult),
+    responses((status = 200, body = ReloadResponse),
         (status = 409, description = "the configuration was rejected; nothing changed"),
         (status = 503)))]
 pub(in crate::admin) async fn reload(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-) -> Result<Json<ReloadResult>, Problem> {
+) -> Result<Json<ReloadResponse>, Problem> {
+    let before = StateBeforeReload::new(&state);
     let (reply_tx, reply_rx) = oneshot::channel();
     state
         .commands()
@@ -273,7 +290,10 @@ pub(in crate::admin) async fn reload(
             let title = "configuration rejected; the previous one remains active";
             Err(Problem::new(StatusCode::CONFLICT, "rejected", title).with_errors(findings))
         }
-        Some(outcome) => Ok(Json(outcome)),
+        Some(result) => Ok(Json(ReloadResponse {
+            result,
+            warnings: before.warnings(&state),
+        })),
         None => Err(Problem::busy(
             "the reload is still in progress; see the log for the result",
         )),

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
@@ -22,92 +22,97 @@ use crate::monitor::{GatewayState, LastError, Unmatched, advice, remedy_of};
 use crate::route::RouteHandle;
 
 /// Definition, status and counters of a route.
-#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
 pub(crate) struct RouteView {
     /// Route name.
     pub(crate) name: String,
     /// The ID to which the route's state belongs.
-    id: String,
+    pub(crate) id: String,
+    /// The source in a few words, such as `plant sensors/#`.
+    pub(crate) from: String,
+    /// The destination in a few words, such as `rabbit queue readings`.
+    pub(crate) to: String,
     /// The route's table in the configuration: `from`, `to` and every other key that is set.
-    definition: serde_json::Value,
+    pub(crate) definition: serde_json::Value,
     /// `ingress` (to weida), `egress` (from weida) or `across` (neither end is weida).
-    direction: String,
+    pub(crate) direction: String,
     /// Messaging pattern of the route's weida source or destination.
-    pattern: String,
+    pub(crate) pattern: String,
     /// Delivery guarantee.
-    delivery: String,
+    pub(crate) delivery: String,
     /// How far a message must get before it is acknowledged to the source.
-    ack_on: String,
+    pub(crate) ack_on: String,
     /// `flowing`, `idle`, `blocked`, `retrying`, `failing`, `paused`, `broken` or `disabled`.
     pub(crate) state: String,
     /// Why the route is not delivering.
-    reason: Option<String>,
+    pub(crate) reason: Option<String>,
     /// What to do if that reason lasts, if that is known.
-    remedy: Option<String>,
+    pub(crate) remedy: Option<String>,
     /// How long the route has been waiting for that reason, if known.
-    waiting_seconds: Option<f64>,
+    pub(crate) waiting_seconds: Option<f64>,
     /// The error that is delaying messages, or that caused a drop in the last minute.
-    last_error: Option<LastError>,
-    /// Set while a healthy route has matched no message.
-    unmatched: Option<Unmatched>,
+    pub(crate) last_error: Option<LastError>,
+    /// Set while a healthy route has matched no message, and a mistake is likely.
+    pub(crate) unmatched: Option<Unmatched>,
     /// The kinds of message loss that the route's `loss` key permits.
-    loss: Vec<String>,
+    pub(crate) loss: Vec<String>,
     /// Messages received from the source.
-    received: u64,
+    pub(crate) received: u64,
     /// Messages delivered to the destination.
-    delivered: u64,
+    pub(crate) delivered: u64,
     /// Messages excluded by `when`, as an echo or duplicate, or for lack of a
     /// subscriber.
-    filtered: u64,
+    pub(crate) filtered: u64,
     /// Messages that expired before delivery.
-    expired: u64,
+    pub(crate) expired: u64,
     /// Messages returned to a source that will redeliver them.
-    requeued: u64,
+    pub(crate) requeued: u64,
     /// Messages dropped, by cause.
-    dropped: BTreeMap<String, u64>,
+    pub(crate) dropped: BTreeMap<String, u64>,
     /// All messages that the route dropped, expired or evicted, by cause.
-    lost: BTreeMap<String, u64>,
+    pub(crate) lost: BTreeMap<String, u64>,
     /// Messages dead-lettered.
-    dead_lettered: u64,
+    pub(crate) dead_lettered: u64,
     /// Dead letters currently stored.
-    dead_letters: usize,
+    pub(crate) dead_letters: usize,
     /// Replayed dead letters that have failed again.
-    failed_replays: u64,
+    pub(crate) failed_replays: u64,
     /// Payload bytes held only in the spool on disk.
-    spooled_bytes: u64,
+    pub(crate) spooled_bytes: u64,
     /// Messages sent to the destination and not yet acknowledged.
-    in_flight: u64,
+    pub(crate) in_flight: u64,
     /// Messages waiting to be sent.
-    queued: u64,
+    pub(crate) queued: u64,
     /// Records of a Kafka source that its whole consumer group has not committed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    lag: Option<u64>,
+    pub(crate) lag: Option<u64>,
     /// Received messages that no other counter accounts for. Normally 0.
-    difference: i64,
+    pub(crate) difference: i64,
     /// Deliveries with an unknown outcome.
-    indeterminate: u64,
+    pub(crate) indeterminate: u64,
     /// Messages that may have been delivered twice.
-    duplicates_possible: u64,
+    pub(crate) duplicates_possible: u64,
     /// Messages skipped because their ID was already seen.
-    duplicates_suppressed: u64,
+    pub(crate) duplicates_suppressed: u64,
     /// Number of reconnects to the weida peer.
-    redials: u64,
+    pub(crate) redials: u64,
     /// Per-subscriber copies of published messages that were dropped, for the most affected topics.
-    copies_dropped: Vec<TopicDrops>,
+    pub(crate) copies_dropped: Vec<TopicDrops>,
     /// Age of the oldest message in the route.
-    oldest_age_seconds: f64,
+    pub(crate) oldest_age_seconds: f64,
     /// Messages received in the last second.
-    received_per_second: f64,
+    pub(crate) received_per_second: f64,
     /// Messages delivered in the last second.
-    delivered_per_second: f64,
+    pub(crate) delivered_per_second: f64,
     /// Median latency. Absent if there were no messages.
-    latency_p50_seconds: Option<f64>,
+    pub(crate) latency_p50_seconds: Option<f64>,
     /// 99th percentile latency.
-    latency_p99_seconds: Option<f64>,
+    pub(crate) latency_p99_seconds: Option<f64>,
 }
 
 /// Dropped copies for one topic.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct TopicDrops {
     topic: String,
     subscriber_budget: u64,
@@ -145,6 +150,8 @@ impl RouteView {
         Self {
             name: route.name.as_str().to_owned(),
             id: route.id.to_string(),
+            from: config.source_summary(),
+            to: config.destination_summary(),
             definition: config.definition(),
             direction: config.direction().to_owned(),
             pattern: config.pattern().to_string(),

@@ -1,6 +1,7 @@
 //! Admin API handlers that list client sessions and disconnect clients.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Path, State};
 use axum::{Extension, Json};
@@ -28,8 +29,10 @@ pub(crate) struct SessionQuery {
     /// Returns only sessions whose client ID, principal, site, listener or address contains this
     /// text, ignoring case.
     search: Option<String>,
-    /// Returns the sessions that have sent the most `messages` or `bytes` first. The order can change
-    /// between two pages. By default, sessions are ordered by number.
+    /// Returns only sessions whose client has been absent for at least this time, such as `30d`.
+    absent: Option<String>,
+    /// Returns first the sessions that have sent the most `messages` or `bytes`, or have the longest
+    /// `absence`. The order can change between two pages. By default, sessions are ordered by number.
     #[param(inline)]
     sort: Option<SessionOrder>,
 }
@@ -59,12 +62,13 @@ impl SessionQuery {
 /// Lists client sessions, including those of disconnected clients. The pages after the first can be
 /// up to five seconds old.
 #[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", operation_id = "list_sessions",
-    params(Paging, SessionQuery), responses((status = 200, body = Page<SessionInfo>)))]
+    params(Paging, SessionQuery), responses((status = 200, body = Page<SessionInfo>), (status = 400)))]
 pub(in crate::admin) async fn list(
     State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
     ApiQuery(query): ApiQuery<SessionQuery>,
-) -> Json<Page<SessionInfo>> {
+) -> Result<Json<Page<SessionInfo>>, Problem> {
+    let absence = query.absent.as_deref().map(parse_absence).transpose()?;
     let cursor = paging.cursor();
     let list = || state.sessions();
     let snapshot = state
@@ -72,14 +76,21 @@ pub(in crate::admin) async fn list(
         .snapshot(cursor.is_none(), Instant::now(), list);
     let is_wanted = query.filter();
     let sessions = snapshot.after(query.sort, cursor);
-    let mut sessions = sessions.filter(|(_, session)| is_wanted(session));
+    let mut sessions = sessions.filter(|(_, session)| {
+        is_wanted(session) && absence.is_none_or(|absence| session.is_absent_for(absence))
+    });
     let page = Vec::from_iter(sessions.by_ref().take(paging.limit()));
     let cursor = match (page.last(), sessions.next()) {
         (Some((last, _)), Some(_)) => Some(last.to_string()),
         _ => None,
     };
     let items = page.iter().map(|(_, session)| (*session).clone()).collect();
-    Json(Page { items, cursor })
+    Ok(Json(Page { items, cursor }))
+}
+
+fn parse_absence(text: &str) -> Result<Duration, Problem> {
+    let parsed = weida_engine::config::parse_duration(text);
+    parsed.map_err(|error| Problem::malformed(format!("invalid `absent`: {error}")))
 }
 
 /// Returns a session.
@@ -132,9 +143,9 @@ fn find(state: &GatewayState, id: &str) -> Result<SessionInfo, Problem> {
 }
 
 /// Number of sessions that were disconnected or purged.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct EndedSessions {
-    ended: usize,
+    pub(crate) ended: usize,
 }
 
 /// Options for ending a session.
@@ -188,32 +199,52 @@ pub(in crate::admin) async fn end(
     Ok(Json(EndedSessions { ended }))
 }
 
-/// The login whose sessions are deleted.
+/// The sessions to delete. At least one parameter is required.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct PurgeQuery {
-    /// The principal, exactly as the list of sessions shows it.
-    principal: String,
+    /// Only those of this principal, exactly as the list of sessions shows it.
+    principal: Option<String>,
+    /// Only those whose client has been absent for at least this time, such as `30d`.
+    absent: Option<String>,
 }
 
-/// Deletes all sessions of one login, with their subscriptions and queued messages.
+/// Deletes the sessions of one login, or those of clients that have been absent for some time, with
+/// their subscriptions and queued messages.
 #[utoipa::path(post, path = "/api/v1/sessions:purge", tag = "sessions",
     operation_id = "purge_sessions", params(PurgeQuery),
     responses((status = 200, body = EndedSessions), (status = 400)))]
 pub(in crate::admin) async fn purge(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-    ApiQuery(PurgeQuery { principal }): ApiQuery<PurgeQuery>,
+    ApiQuery(PurgeQuery { principal, absent }): ApiQuery<PurgeQuery>,
 ) -> Result<Json<EndedSessions>, Problem> {
+    let absence = absent.as_deref().map(parse_absence).transpose()?;
+    if principal.is_none() && absence.is_none() {
+        return Err(Problem::malformed("set `principal`, `absent` or both"));
+    }
     let work = tokio::task::spawn_blocking(move || {
-        state.bans().security().forget(&principal);
+        if let (Some(principal), None) = (&principal, absence) {
+            state.bans().security().forget(principal);
+        }
         let mut sessions = state.sessions();
-        sessions.retain(|session| session.principal == principal);
-        sessions.retain(|session| state.end_session(session.number, true));
-        let ended = sessions.len();
-        info!(code = "ADM002", ?principal, ended, by = %caller, "operator purged a login");
-        let details = json!({ "principal": principal, "purge": true, "ended": ended });
+        if let Some(principal) = &principal {
+            sessions.retain(|session| session.principal == *principal);
+        }
+        let mut numbers = Vec::from_iter(sessions.iter().map(|session| session.number));
+        let ended = if let Some(absence) = absence {
+            state.delete_absent_sessions(&numbers, absence)
+        } else {
+            numbers.retain(|number| state.end_session(*number, true));
+            numbers.len()
+        };
+        info!(
+            code = "ADM002", principal = principal.as_deref(), absent = absent.as_deref(), ended,
+            by = %caller, "operator purged sessions"
+        );
+        let details =
+            json!({ "principal": principal, "absent": absent, "purge": true, "ended": ended });
         caller.audit(&state, "session-end", details);
         ended
     });

@@ -60,7 +60,7 @@ pub(crate) struct TapQuery {
 }
 
 /// One line of a tap.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TapLine {
     /// A message. One that is `waiting` is sent again, with the same `number`, when it finishes.

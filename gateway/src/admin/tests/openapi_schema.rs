@@ -33,8 +33,19 @@ fn validate(
         let found = found.ok_or_else(|| format!("{path}: unresolved reference {name}"))?;
         return validate(document, found, value, path);
     }
-    for part in schema["allOf"].as_array().into_iter().flatten() {
-        validate(document, part, value, path)?;
+    let parts = schema["allOf"].as_array().map_or(&[][..], Vec::as_slice);
+    for part in parts {
+        // A struct's own fields are one part, and the others belong to the type that it flattens.
+        let is_own = |name: &str| {
+            parts
+                .iter()
+                .any(|part| part["properties"][name].is_object())
+        };
+        let mut share = value.clone();
+        if let Some(fields) = share.as_object_mut() {
+            fields.retain(|name, _| is_own(name) == part["properties"].is_object());
+        }
+        validate(document, part, &share, path)?;
     }
     for keyword in ["oneOf", "anyOf"] {
         if let Some(parts) = schema[keyword].as_array() {

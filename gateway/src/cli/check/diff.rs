@@ -28,11 +28,11 @@ pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> Ex
     {
         client = AdminClient::at_socket(socket.path.clone());
     }
-    let response = match client.json(Method::Get, "/api/v1/config") {
+    let response = match client.call(Method::Get, "/api/v1/config") {
         Ok(response) => response,
         Err(code) => return code,
     };
-    let old = running_settings(&response);
+    let old = running_settings(response);
     let new = config.loaded.settings.without_secrets();
     let changes = old.changes(&new);
     let restart = needs_restart(&old, &changes);

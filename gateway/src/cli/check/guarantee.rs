@@ -1,62 +1,61 @@
-//! Formats what `check` prints for each route: its guarantee, and where its messages wait.
+//! Formats what `check` prints for the routes: a line for each, and then their guarantees and where
+//! their messages wait. A statement is printed once, with the routes to which it applies.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 
 use weida_engine::adapter::{Flow, OwnPath, RouteSpec, SinkOrder};
-use weida_engine::engine::{Ordering, Overflow, Spooling};
+use weida_engine::engine::{Lifetime, Ordering, Overflow, Spooling};
 use weida_engine::{AckOn, DeliveryClass};
 
+use super::statements::Statements;
+use crate::cli::screen::Screen;
+use crate::cli::status::{ENDS_TITLE, ends};
 use crate::config::{Config, StoreEngine, StoreSettings};
-use crate::monitor::approximate_size;
+use crate::monitor::{advice, approximate_size};
 use crate::plan::{OuterGuarantees, REPLY_SUFFIX, ReaderClass, RouteConfig};
 use crate::storage::log::spool_capacity;
 
-/// Returns the [description](describe) of each route.
-pub(in crate::cli) fn describe_routes(config: &Config) -> Vec<String> {
+/// Describes `routes`, which belong to `config`. Returns `None` if there are none.
+pub(in crate::cli) fn describe_routes(config: &Config, routes: &[RouteConfig]) -> Option<String> {
+    if routes.is_empty() {
+        return None;
+    }
     let outer = OuterGuarantees::new(&config.routes);
     let has_weida_listener =
         (config.listeners()).any(|listener| listener.adapter.end_key.is_some());
-    let mut known = HashMap::new();
-    let description = |route: &RouteConfig| {
+    let mut by_class = HashMap::new();
+    let mut deliveries = Statements::default();
+    let mut orders = Statements::default();
+    let mut outages = Statements::default();
+    for (index, route) in routes.iter().enumerate() {
         let class = outer.class(route);
-        let lines = known
+        let from_outer_sources = by_class
             .entry(class)
             .or_insert_with(|| through_path(route, class, &outer));
-        describe(
-            route,
-            lines,
-            may_reach_peers(route, has_weida_listener),
-            &config.store,
-        )
-    };
-    config.routes.iter().map(description).collect()
-}
-
-/// Describes a route's guarantee and, on a last line, what an outage of its destination does. For a
-/// route that reads a path, the lines between have the guarantees from the outer sources.
-fn describe(
-    route: &RouteConfig,
-    through_path: &[String],
-    may_reach_peers: bool,
-    store: &StoreSettings,
-) -> String {
-    let mut lines = vec![guarantee(route, may_reach_peers)];
-    lines.extend_from_slice(through_path);
-    if route.settings.forwards_replies {
-        let name = &route.route.name;
-        lines.push(format!(
-            "replies continue on the route {name}{REPLY_SUFFIX}; a call can repeat after a failure"
-        ));
+        deliveries.add(index, delivery(route));
+        deliveries.add(index, from_outer_sources.iter().cloned());
+        let may_reach_peers = may_reach_peers(route, has_weida_listener);
+        orders.add(index, [ordering(route, may_reach_peers)]);
+        outages.add(index, [outage(route, &config.store)]);
+        outages.add(index, time_limit(route));
     }
-    if route.waits_for_replies {
-        let window = route.settings.max_in_flight;
-        lines.push(format!(
-            "no call starts while {window} replies are undelivered"
-        ));
-    }
-    lines.push(format!("during an outage, {}", outage(route, store)));
-    lines.join("\n  ")
+    let screen = Screen::stdout();
+    let names = Vec::from_iter(routes.iter().map(|config| config.route.name.as_str()));
+    let rows = routes.iter().map(|config| {
+        [
+            config.route.name.to_string(),
+            config.route.delivery().to_string(),
+            ends(&config.source_summary(), &config.destination_summary()),
+        ]
+    });
+    let sections = [
+        screen.table(["ROUTE", "DELIVERY", ENDS_TITLE], rows),
+        deliveries.render(screen, "Delivery", &names),
+        orders.render(screen, "Order", &names),
+        outages.render(screen, "During an outage", &names),
+    ];
+    Some(sections.join("\n\n"))
 }
 
 /// Returns one line for each guarantee that `reader` gives to the messages of some outer sources.
@@ -164,6 +163,33 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
     format!("up to {count} messages ({buffer}) wait in memory; {then}")
 }
 
+/// Describes how long messages wait, if the route limits that.
+fn time_limit(route: &RouteConfig) -> Option<String> {
+    let origin = &route.source.origin;
+    let may_get_qos_0 = origin.flow.needs_prompt_acks()
+        || origin.flow == Flow::Unpaced
+        || origin.has_impatient_part;
+    match route.settings.lifetime {
+        _ if route.route.is_request => None,
+        Lifetime::Timeout(timeout) => Some(format!(
+            "a message waits at most {}, the route's `timeout`",
+            humantime::format_duration(timeout)
+        )),
+        Lifetime::ShortUnless(_)
+            if may_get_qos_0 && !route.settings.plan.keeps_unacknowledged() =>
+        {
+            let limit =
+                "QoS 0 and core NATS messages expire after a minute, unless they are retained";
+            Some(if advice::can_spill(route) && !route.accepts_loss() {
+                format!("{limit}; `overflow = \"spill\"` keeps them")
+            } else {
+                limit.to_owned()
+            })
+        }
+        Lifetime::ShortUnless(_) | Lifetime::Unlimited => None,
+    }
+}
+
 /// Returns whether `path` is, or will be, on a file system in memory.
 fn is_in_memory(path: &Path) -> bool {
     const TMPFS_MAGIC: i128 = 0x0102_1994;
@@ -181,10 +207,10 @@ fn may_reach_peers(route: &RouteConfig, has_weida_listener: bool) -> bool {
     route.is_to_peer() && (!is_path || has_weida_listener)
 }
 
-/// Describes the delivery guarantee and the ordering of a route.
-fn guarantee(config: &RouteConfig, may_reach_peers: bool) -> String {
+/// Returns the statements about the delivery guarantee of a route.
+fn delivery(config: &RouteConfig) -> Vec<String> {
     let spec = &config.spec;
-    let delivery = match spec.route.delivery() {
+    let mut statements = vec![match spec.route.delivery() {
         DeliveryClass::AtMostOnce => format!(
             "at-most-once ({})",
             config.delivery_limit.unwrap_or("as configured")
@@ -192,36 +218,37 @@ fn guarantee(config: &RouteConfig, may_reach_peers: bool) -> String {
         DeliveryClass::AtLeastOnce => match spec.source.origin.acks.reason() {
             Some(reason) => format!("at-least-once after a message has arrived ({reason})"),
             None if is_spooled_when_late(spec) && !spec.route.is_request => format!(
-                "at-least-once (the source is acknowledged after {}, or after it is spooled)",
+                "the source is acknowledged after {}, or after it is spooled",
                 ack_event(spec)
             ),
-            None => format!(
-                "at-least-once (the source is acknowledged after {})",
-                ack_event(spec)
-            ),
+            None => format!("the source is acknowledged after {}", ack_event(spec)),
         },
-    };
+    }];
     // A temporary queue without a binding is a `Flow::Queue`, but the broker deletes it too.
     let mut losses = spec.source.texts.losses.iter();
     let is_temporary = spec.source.origin.flow == Flow::TemporaryQueue;
-    let caveat = if is_temporary || losses.any(|loss| loss.name == "temporary-queue") {
-        ", but messages published while the gateway is disconnected are missed"
-    } else {
-        ""
-    };
+    if is_temporary || losses.any(|loss| loss.name == "temporary-queue") {
+        statements.push("messages published while the gateway is disconnected are missed".into());
+    }
     let mut losses = spec.route.losses.iter();
     let shown = losses.find(|loss| ["replies-only", "unrouted"].contains(&loss.name));
-    let note = shown.map_or_else(String::new, |loss| format!("; {}", loss.detail));
+    statements.extend(shown.map(|loss| loss.detail.to_string()));
     let is_subscribed = spec.source_route().delivery() == DeliveryClass::AtLeastOnce;
-    let subscription = match spec.source.texts.subscription_note {
-        Some(note) if is_subscribed && !spec.route.is_request => format!("; {note}"),
-        _ => String::new(),
-    };
-    format!(
-        "route {}: {delivery}{caveat}; {}{note}{subscription}",
-        spec.route.name,
-        ordering(config, may_reach_peers)
-    )
+    if is_subscribed && !spec.route.is_request {
+        statements.extend(spec.source.texts.subscription_note.map(str::to_owned));
+    }
+    if spec.settings.forwards_replies {
+        statements.push(format!(
+            "replies continue on the route NAME{REPLY_SUFFIX}; a call can repeat after a failure"
+        ));
+    }
+    if config.waits_for_replies {
+        let window = spec.settings.max_in_flight;
+        statements.push(format!(
+            "no call starts while {window} replies are undelivered"
+        ));
+    }
+    statements
 }
 
 fn is_spooled_when_late(spec: &RouteSpec) -> bool {

@@ -3,9 +3,9 @@
 use std::collections::HashSet;
 use std::os::unix::net::UnixStream;
 
-use serde_json::Value;
+use weida_engine::message::untrusted::escape;
 
-use crate::cli::admin_client::{AdminClient, sanitize};
+use crate::cli::admin_client::AdminClient;
 use crate::cli::terminal;
 use crate::config::Config;
 use crate::hints;
@@ -26,16 +26,13 @@ pub(super) fn print(client: &AdminClient, config: &Config) {
     if client.is_standby() {
         return;
     }
-    let Ok(items) = client.all_pages("/api/v1/spools", "&running=true") else {
+    let Ok(states) = client.all_pages::<OwnedState>("/api/v1/spools", "&running=true") else {
         terminal::note("cannot tell whether state would be left without a route");
         return;
     };
     let routes = config.routes.iter().chain(&config.disabled_routes);
     let ids: HashSet<&str> = routes.map(|config| config.route.id.as_str()).collect();
-    for item in items {
-        let Ok(state) = serde_json::from_value::<OwnedState>(item) else {
-            continue;
-        };
+    for state in states {
         if state.is_queue() || ids.contains(state.route.as_str()) {
             continue;
         }
@@ -51,6 +48,6 @@ pub(super) fn print(client: &AdminClient, config: &Config) {
             ));
             line += &format!(", or move its messages afterwards with `{command}`");
         }
-        terminal::out(sanitize(&Value::String(line)));
+        terminal::out(escape(&line));
     }
 }

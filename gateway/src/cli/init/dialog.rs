@@ -225,7 +225,8 @@ impl<'a> Dialog<'a> {
             .iter()
             .map(|warning| warning.message.clone())
             .collect();
-        if let Some(description) = guarantee::describe_routes(&config).pop() {
+        let last = &config.routes[config.routes.len().saturating_sub(1)..];
+        if let Some(description) = guarantee::describe_routes(&config, last) {
             terminal::note(description);
         }
         Ok(true)

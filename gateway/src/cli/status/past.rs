@@ -1,23 +1,24 @@
 //! The recent past in `status`: the alarms that have ended, and the starts.
 
-use serde_json::Value;
+use weida_engine::message::untrusted::escape;
 
-use crate::cli::admin_client::{as_array, sanitize};
+use crate::admin::Status;
 use crate::cli::screen::{BOLD, Screen, short_duration};
+use crate::monitor::{RaisedAlarm, Severity, StartInfo};
 
 /// The most alarms and starts that are shown. They count apart, so that restarts hide no outage.
 const MAX_ALARMS: usize = 5;
 const MAX_STARTS: usize = 3;
 
-/// Formats the recent alarms and starts in a response of `/api/v1/status`, newest first.
-pub(super) fn recent(screen: Screen, status: &Value) -> String {
-    let alarms = as_array(&status["recent_alarms"]).iter();
-    let alarms = alarms.filter(|entry| entry["until"].is_string() && entry["caused_by"].is_null());
+/// Formats the recent alarms and starts, newest first.
+pub(super) fn recent(screen: Screen, status: &Status) -> String {
+    let alarms = status.recent_alarms.iter();
+    let alarms = alarms.filter(|entry| entry.until.is_some() && entry.caused_by.is_none());
     let mut alarms = Vec::from_iter(alarms);
     // If there are too many, those that cost messages or were critical matter most.
-    alarms.sort_by_key(|entry| entry["lost"] == 0 && entry["alarm"]["severity"] != "critical");
+    alarms.sort_by_key(|entry| entry.lost == 0 && entry.alarm.severity != Severity::Critical);
     let hidden = alarms.len().saturating_sub(MAX_ALARMS);
-    let starts = as_array(&status["recent_starts"]).iter().take(MAX_STARTS);
+    let starts = status.recent_starts.iter().take(MAX_STARTS);
     let mut events = Vec::from_iter(starts.map(start));
     events.extend(alarms.into_iter().take(MAX_ALARMS).map(alarm));
     events.sort_by(|(left, _), (right, _)| right.cmp(left));
@@ -36,37 +37,36 @@ pub(super) fn recent(screen: Screen, status: &Value) -> String {
 }
 
 /// Returns the time and the description of a past alarm.
-fn alarm(entry: &Value) -> (String, String) {
-    let [code, subject, message] =
-        ["code", "subject", "message"].map(|key| sanitize(&entry["alarm"][key]));
-    let [seconds, count, backlog, lost] = ["seconds", "count", "largest_backlog", "lost"]
-        .map(|key| entry[key].as_u64().unwrap_or_default());
-    let is_interrupted = entry["interrupted"] == true;
+fn alarm(entry: &RaisedAlarm) -> (String, String) {
+    let alarm = &entry.alarm;
     // After a crash, the time until the next start is included.
-    let bound = if is_interrupted { "up to " } else { "" };
-    let mut text = format!("{code} {subject}, for {bound}{}", short_duration(seconds));
-    if count > 1 {
-        text += &format!(" in {count} periods");
+    let bound = if entry.interrupted { "up to " } else { "" };
+    let duration = short_duration(entry.seconds);
+    let code = alarm.code.as_str();
+    let mut text = format!("{code} {}, for {bound}{duration}", alarm.subject);
+    if entry.count > 1 {
+        text += &format!(" in {} periods", entry.count);
     }
-    if is_interrupted {
+    if entry.interrupted {
         text += " until the gateway stopped";
     }
-    if backlog > 0 {
-        text += &format!(", backlog up to {backlog}");
+    if entry.largest_backlog > 0 {
+        text += &format!(", backlog up to {}", entry.largest_backlog);
     }
-    if backlog > 0 || lost > 0 {
-        text += &format!(", {lost} lost");
+    if entry.largest_backlog > 0 || entry.lost > 0 {
+        text += &format!(", {} lost", entry.lost);
     }
-    (sanitize(&entry["since"]), format!("{text}: {message}"))
+    text.extend([": ", &alarm.message]);
+    (escape(&entry.since), escape(&text))
 }
 
 /// Returns the time and the description of a start.
-fn start(start: &Value) -> (String, String) {
-    let mut text = sanitize(&start["message"]);
-    if let Some(lost @ 1..) = start["lost_at_stop"].as_u64() {
-        text += &format!(", {lost} lost at the stop");
+fn start(start: &StartInfo) -> (String, String) {
+    let mut text = escape(&start.message);
+    if start.lost_at_stop > 0 {
+        text += &format!(", {} lost at the stop", start.lost_at_stop);
     }
-    (sanitize(&start["at"]), text)
+    (escape(&start.at), text)
 }
 
 #[cfg(test)]
@@ -81,14 +81,17 @@ mod tests {
             json!({
                 "alarm": { "code": code, "severity": "warning", "subject": "a", "message": "why" },
                 "since": format!("03:{minute:02}"), "until": "04:00", "count": 2, "seconds": 600,
-                "largest_backlog": lost * 2, "lost": lost,
+                "largest_backlog": lost * 2, "lost": lost, "interrupted": false,
             })
         };
         let mut alarms = Vec::from_iter((11..16).rev().map(|at| ended("route_paused", at, 0)));
         alarms.push(ended("broker_down", 0, 376));
-        let starts = json!([{ "at": "03:05", "message": "started", "lost_at_stop": 4 }]);
+        let starts = json!([{
+            "at": "03:05", "name": "a", "version": "1", "previous_run": "stopped",
+            "message": "started", "lost_at_stop": 4,
+        }]);
         let status = json!({ "recent_alarms": alarms, "recent_starts": starts });
-        let text = recent(Screen::default(), &status);
+        let text = recent(Screen::default(), &serde_json::from_value(status).unwrap());
         assert_eq!(
             Vec::from_iter(text.lines().skip(4)),
             [

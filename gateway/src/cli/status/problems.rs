@@ -1,12 +1,16 @@
 //! The problems in `status`: the alarms with their remedies, followed by the brokers and routes
 //! that wait for a reason that no alarm gives yet.
 
-use serde_json::Value;
-use weida_engine::message::untrusted::escape_name;
+use std::collections::BTreeMap;
 
-use crate::cli::admin_client::{as_array, sanitize};
+use weida_engine::adapter::DeniedPeer;
+use weida_engine::message::untrusted::{escape, escape_name};
+
+use crate::admin::{BrokerInfo, PathView, RouteView, Status};
+use crate::cli::admin_client::escape_optional;
 use crate::cli::file_changes::FileChanges;
-use crate::cli::screen::{BOLD, Screen, merge_names, short_duration, state_style};
+use crate::cli::screen::{BOLD, Screen, join_names, merge_names, short_duration, state_style};
+use crate::monitor::{Alarm, AlarmCode};
 
 /// A problem without its subject, so that the subjects that share it can be listed together.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,39 +47,84 @@ impl Problem {
     }
 }
 
-/// Formats the problems in a response of `/api/v1/status`, the most severe first.
-pub(in crate::cli) fn problems(screen: Screen, status: &Value) -> String {
-    let items = |key: &str| as_array(&status[key]).iter();
-    let alarms = items("alarms").filter(|alarm| has_own_cause(alarm, status));
-    let mut all = Vec::from_iter(alarms.map(alarm));
-    let cluster = sanitize(&status["cluster"]["problem"]);
-    if !cluster.is_empty()
-        && !all
-            .iter()
-            .any(|(_, alarm)| alarm.message.contains(&cluster))
-    {
-        all.push(("cluster".to_owned(), Problem::new("waiting", cluster)));
+/// A broker or a route that waits.
+struct Wait<'a> {
+    name: &'a str,
+    /// An alarm can have this subject instead of the name.
+    id: &'a str,
+    state: &'a str,
+    reason: &'a str,
+    remedy: Option<&'a String>,
+    seconds: u64,
+}
+
+impl<'a> Wait<'a> {
+    fn of_broker(broker: &'a BrokerInfo) -> Option<Self> {
+        if broker.state == "running" {
+            return None;
+        }
+        Some(Self {
+            name: &broker.name,
+            id: &broker.name,
+            state: &broker.state,
+            reason: broker.reason.as_deref()?,
+            remedy: broker.remedy.as_ref(),
+            seconds: broker.for_seconds,
+        })
     }
-    let is_down = |broker: &&Value| broker["state"] != "running" && broker["reason"].is_string();
-    let down = Vec::from_iter(items("brokers").filter(is_down));
-    // A broker that is down is one problem, however many routes wait for it.
-    let routes = items("routes")
-        .filter(|route| !down.iter().any(|broker| waits_for(route, &broker["name"])));
-    for item in down.iter().copied().chain(routes) {
-        let [name, state, reason] = ["name", "state", "reason"].map(|key| sanitize(&item[key]));
-        let explains = |(subject, alarm): &(String, Problem)| {
-            (*subject == name || item["id"] == *subject) && alarm.message.contains(&reason)
-        };
-        if !reason.is_empty() && !all.iter().any(explains) {
-            let problem = Problem {
-                remedy: sanitize(&item["remedy"]),
-                ..Problem::new(&state, reason + &duration(item))
-            };
-            all.push((name, problem));
+
+    fn of_route(route: &'a RouteView) -> Option<Self> {
+        Some(Self {
+            name: &route.name,
+            id: &route.id,
+            state: &route.state,
+            reason: route.reason.as_deref()?,
+            remedy: route.remedy.as_ref(),
+            seconds: route.waiting_seconds.unwrap_or_default() as u64,
+        })
+    }
+
+    fn to_problem(&self) -> Problem {
+        let mut message = escape(self.reason);
+        if self.seconds > 0 {
+            message += &format!(" (for {})", short_duration(self.seconds));
+        }
+        Problem {
+            remedy: escape_optional(self.remedy),
+            ..Problem::new(&escape(self.state), message)
         }
     }
-    all.extend(items("denied_peers").map(denial));
-    all.extend(items("paths").filter_map(path_warning));
+}
+
+/// Formats the problems, the most severe first.
+pub(in crate::cli) fn problems(screen: Screen, status: &Status) -> String {
+    let alarms = status.alarms.iter();
+    let alarms = alarms.filter(|alarm| has_own_cause(alarm, status));
+    let mut all = Vec::from_iter(alarms.map(alarm));
+    if let Some(cluster) = &status.cluster
+        && let Some(problem) = cluster.problem.as_deref().map(escape)
+        && !all
+            .iter()
+            .any(|(_, alarm)| alarm.message.contains(&problem))
+    {
+        all.push(("cluster".to_owned(), Problem::new("waiting", problem)));
+    }
+    let down = Vec::from_iter(status.brokers.iter().filter_map(Wait::of_broker));
+    // A broker that is down is one problem, however many routes wait for it.
+    let routes = status.routes.iter();
+    let routes = routes.filter(|route| !down.iter().any(|broker| waits_for(route, broker.name)));
+    let routes = Vec::from_iter(routes.filter_map(Wait::of_route));
+    for wait in down.iter().chain(&routes) {
+        let reason = escape(wait.reason);
+        let explains = |(subject, alarm): &(String, Problem)| {
+            (subject == wait.name || subject == wait.id) && alarm.message.contains(&reason)
+        };
+        if !reason.is_empty() && !all.iter().any(explains) {
+            all.push((escape(wait.name), wait.to_problem()));
+        }
+    }
+    all.extend(status.denied_peers.iter().map(denial));
+    all.extend(status.paths.iter().filter_map(path_warning));
     all.sort_by_key(|(_, problem)| match &*problem.label {
         "critical" => 0,
         "warning" => 1,
@@ -86,64 +135,52 @@ pub(in crate::cli) fn problems(screen: Screen, status: &Value) -> String {
     Vec::from_iter(merged.map(|(subjects, problem)| problem.render(screen, &subjects))).join("\n")
 }
 
-fn alarm(alarm: &Value) -> (String, Problem) {
-    let [subject, label, code, message, remedy] =
-        ["subject", "severity", "code", "message", "remedy"].map(|key| sanitize(&alarm[key]));
-    (
-        subject,
-        Problem {
-            label,
-            code,
-            message,
-            remedy,
-        },
-    )
+fn alarm(alarm: &Alarm) -> (String, Problem) {
+    let problem = Problem {
+        label: alarm.severity.as_str().to_owned(),
+        code: alarm.code.as_str().to_owned(),
+        message: escape(&alarm.message),
+        remedy: escape(&alarm.remedy),
+    };
+    (escape(&alarm.subject), problem)
 }
 
 /// Returns `false` for the alarm of a route that only waits for a broker with an alarm.
-fn has_own_cause(alarm: &Value, status: &Value) -> bool {
-    let items = |key: &str| as_array(&status[key]).iter();
-    let code = alarm["code"].as_str().unwrap_or_default();
-    if !matches!(code, "route_stuck" | "route_failing" | "messages_waiting") {
+fn has_own_cause(alarm: &Alarm, status: &Status) -> bool {
+    use AlarmCode::{BrokerDown, MessagesWaiting, RouteFailing, RouteStuck};
+
+    if !matches!(alarm.code, RouteStuck | RouteFailing | MessagesWaiting) {
         return true;
     }
-    let mut outages = items("alarms").filter(|other| other["code"] == "broker_down");
-    let route = items("routes").find(|route| route["name"] == alarm["subject"]);
-    route.is_none_or(|route| !outages.any(|outage| waits_for(route, &outage["subject"])))
+    let mut outages = status
+        .alarms
+        .iter()
+        .filter(|other| other.code == BrokerDown);
+    let mut routes = status.routes.iter();
+    let route = routes.find(|route| route.name == alarm.subject);
+    route.is_none_or(|route| !outages.any(|outage| waits_for(route, &outage.subject)))
 }
 
-fn waits_for(route: &Value, broker_name: &Value) -> bool {
+fn waits_for(route: &RouteView, broker: &str) -> bool {
+    // The definition is the user's table, which has no type in the API.
     let is_at = |end: &str| {
-        let end = &route["definition"][end];
-        end["broker"] == *broker_name || end["socket"] == *broker_name
+        let end = &route.definition[end];
+        end["broker"] == broker || end["socket"] == broker
     };
-    let is_waiting = matches!(
-        route["state"].as_str(),
-        Some("retrying" | "blocked" | "broken")
-    );
+    let is_waiting = matches!(&*route.state, "retrying" | "blocked" | "broken");
     is_waiting && (is_at("from") || is_at("to"))
 }
 
-/// Formats how long a route or a broker has been in its state, if that is known.
-fn duration(item: &Value) -> String {
-    match ["waiting_seconds", "for_seconds"]
-        .iter()
-        .find_map(|key| item[*key].as_f64())
-    {
-        Some(seconds) if seconds >= 1.0 => format!(" (for {})", short_duration(seconds as u64)),
-        Some(_) | None => String::new(),
-    }
+fn path_warning(path: &PathView) -> Option<(String, Problem)> {
+    let warning = escape(path.warning.as_deref()?);
+    Some((escape(&path.path), Problem::new("warning", warning)))
 }
 
-fn path_warning(path: &Value) -> Option<(String, Problem)> {
-    let [path, warning] = ["path", "warning"].map(|key| sanitize(&path[key]));
-    (!warning.is_empty()).then(|| (path, Problem::new("warning", warning)))
-}
-
-fn denial(denied: &Value) -> (String, Problem) {
-    let [key, operation] = ["key", "operation"].map(|key| sanitize(&denied[key]));
+fn denial(denied: &DeniedPeer) -> (String, Problem) {
+    let key = escape(&denied.key);
+    let operation = escape(&denied.operation);
     // Any stranger can choose the path.
-    let path = escape_name(denied["path"].as_str().unwrap_or_default());
+    let path = escape_name(&denied.path);
     let message = format!(
         "peer:{key} has no ACL rule with {operation} = [\"{path}\"], by key or by the `groups` of \
          a [[peer]]"
@@ -161,38 +198,55 @@ pub(super) fn file_changes(screen: Screen, changes: FileChanges) -> String {
 }
 
 /// Formats the commonest causes for which each listener has recently refused something.
-pub(super) fn refusals(screen: Screen, status: &Value) -> String {
+pub(super) fn refusals(screen: Screen, status: &Status) -> String {
     const MAX_CAUSES: usize = 3;
 
-    let mut listeners = Vec::from_iter(as_array(&status["listeners"]));
-    listeners.dedup_by_key(|listener| listener["name"].clone());
+    let mut listeners = Vec::from_iter(&status.listeners);
+    listeners.dedup_by(|one, other| one.name == other.name);
     let mut lines = Vec::new();
     for listener in listeners {
-        let name = sanitize(&listener["name"]);
-        for refusals in as_array(&listener["recent_refusals"])
-            .iter()
-            .take(MAX_CAUSES)
-        {
-            let ago = short_duration(refusals["last_seen_seconds"].as_u64().unwrap_or_default());
-            let message = sanitize(&refusals["message"]);
-            let text = format!("listener {name}, until {ago} ago, {message}");
-            lines.push(screen.paragraph(BOLD, "refused:", &text, 2));
+        let name = &listener.name;
+        for refusals in listener.recent_refusals.iter().take(MAX_CAUSES) {
+            let ago = short_duration(refusals.last_seen_seconds);
+            let text = format!("listener {name}, until {ago} ago, {}", refusals.message);
+            lines.push(screen.paragraph(BOLD, "refused:", &escape(&text), 2));
         }
     }
     lines.join("\n")
 }
 
-/// Formats a hint for each route that has matched nothing.
-pub(in crate::cli) fn hints(screen: Screen, status: &Value) -> String {
-    let hints = as_array(&status["routes"]).iter().filter_map(|route| {
-        let hint = &route["unmatched"];
-        let message = sanitize(hint.get("message")?);
-        let mut text = format!("route {} {message}", sanitize(&route["name"]));
-        let topics = Vec::from_iter(as_array(&hint["similar_topics"]).iter().map(sanitize));
-        if !topics.is_empty() {
-            text += &format!("; similar topics seen: `{}`", topics.join("`, `"));
+/// Formats the topics that nothing has recently taken, with one line for each listener and path.
+pub(super) fn unmatched_topics(screen: Screen, status: &Status) -> String {
+    const MAX_AGE_SECONDS: u64 = 600;
+
+    let mut by_place = BTreeMap::<&str, Vec<String>>::new();
+    for unmatched in &status.unmatched_topics {
+        if unmatched.last_seen_seconds <= MAX_AGE_SECONDS {
+            let topic = format!("`{}`", escape_name(&unmatched.topic));
+            by_place.entry(&unmatched.at).or_default().push(topic);
         }
-        Some(screen.paragraph(BOLD, "hint:", &text, 2))
+    }
+    let lines = by_place.into_iter().map(|(place, topics)| {
+        let place = escape(place);
+        let topics = join_names(&topics);
+        let text = format!("at {place}, no route or subscriber took {topics}");
+        screen.paragraph(BOLD, "unmatched:", &text, 2)
+    });
+    Vec::from_iter(lines).join("\n")
+}
+
+/// Formats a hint for each route that has matched nothing, probably by mistake.
+pub(in crate::cli) fn hints(screen: Screen, status: &Status) -> String {
+    let hints = status.routes.iter().filter_map(|route| {
+        let hint = route.unmatched.as_ref()?;
+        let mut text = format!("route {} {}", route.name, hint.message);
+        if !hint.similar_topics.is_empty() {
+            text += &format!(
+                "; similar topics seen: `{}`",
+                hint.similar_topics.join("`, `")
+            );
+        }
+        Some(screen.paragraph(BOLD, "hint:", &escape(&text), 2))
     });
     Vec::from_iter(hints).join("\n")
 }

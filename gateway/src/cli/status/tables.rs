@@ -1,12 +1,16 @@
 //! The tables of `status`: routes, paths, connections and sites.
 
-use serde_json::Value;
+use weida_engine::adapter::{HubInfo, SiteInfo};
+use weida_engine::message::untrusted::escape;
 
-use crate::cli::admin_client::{as_array, sanitize};
+use crate::admin::{BoundView, BrokerInfo, PathView, RouteView, Status};
+use crate::cli::admin_client::escape_optional;
 use crate::cli::screen::{Screen, short_duration};
-use crate::monitor::approximate_size;
+use crate::monitor::{AlarmCode, approximate_size};
 
-pub(in crate::cli) const ROUTE_HEADER: [&str; 7] = [
+/// The title of the column that [`ends`] fills.
+pub(in crate::cli) const ENDS_TITLE: &str = "FROM → TO";
+const ROUTE_HEADER: [&str; 7] = [
     "ROUTE",
     "STATE",
     "RECEIVED",
@@ -30,18 +34,18 @@ const HEALTH_HEADER: [&str; 6] = [
 ];
 
 /// Returns the tables that have rows.
-pub(super) fn all(screen: Screen, status: &Value) -> Vec<String> {
-    let items = |key: &str| as_array(&status[key]).iter();
-    let connections = items("brokers")
-        .map(broker_row)
-        .chain(items("hubs").map(hub_row))
-        .chain(items("listeners").map(|listener| listener_row(listener, status)));
+pub(super) fn all(screen: Screen, status: &Status) -> Vec<String> {
+    let listeners = status.listeners.iter();
+    let connections = (status.brokers.iter().map(broker_row))
+        .chain(status.hubs.iter().map(hub_row))
+        .chain(listeners.map(|listener| listener_row(listener, status)));
+    let sites = &status.sites;
     let tables = [
-        table(screen, ROUTE_HEADER, items("routes").map(route_row)),
-        table(screen, PATH_HEADER, items("paths").map(path_row)),
+        route_tables(screen, &status.routes),
+        table(screen, PATH_HEADER, status.paths.iter().map(path_row)),
         table(screen, CONNECTION_HEADER, connections),
-        table(screen, SITE_HEADER, items("sites").map(site_row)),
-        table(screen, HEALTH_HEADER, items("sites").filter_map(health_row)),
+        table(screen, SITE_HEADER, sites.iter().map(site_row)),
+        table(screen, HEALTH_HEADER, sites.iter().filter_map(health_row)),
     ];
     tables.into_iter().flatten().collect()
 }
@@ -56,108 +60,137 @@ fn table<const N: usize>(
     Some(screen.table(header, rows))
 }
 
-pub(in crate::cli) fn route_row(route: &Value) -> [String; 7] {
-    let count = |key: &str| route[key].as_u64().unwrap_or_default().to_string();
-    let rate = route["delivered_per_second"].as_f64().unwrap_or_default();
+/// Formats a route's source and destination.
+pub(in crate::cli) fn ends(from: &str, to: &str) -> String {
+    escape(&format!("{from} → {to}"))
+}
+
+/// Formats the routes, if there are any. If the screen is too narrow for one table, their ends get
+/// a second one.
+pub(in crate::cli) fn route_tables(screen: Screen, routes: &[RouteView]) -> Option<String> {
+    let counters = || table(screen, ROUTE_HEADER, routes.iter().map(route_row));
+    // A caller without a token does not get the ends.
+    if routes.iter().all(|route| route.to.is_empty()) {
+        return counters();
+    }
+    let ends_of = |route: &RouteView| ends(&route.from, &route.to);
+    let header = append(ROUTE_HEADER, ENDS_TITLE);
+    let rows = routes.iter();
+    let rows = Vec::from_iter(rows.map(|route| append(route_row(route), ends_of(route))));
+    if screen.fits(header, &rows) {
+        return table(screen, header, rows.into_iter());
+    }
+    let rows = routes.iter();
+    let rows = rows.map(|route| [escape(&route.name), ends_of(route)]);
+    let ends = screen.table(["ROUTE", ENDS_TITLE], rows);
+    Some(format!("{}\n\n{ends}", counters()?))
+}
+
+fn append<T: Default>(cells: [T; 7], last: T) -> [T; 8] {
+    let mut cells = cells.into_iter().chain([last]);
+    std::array::from_fn(|_| cells.next().unwrap_or_default())
+}
+
+fn route_row(route: &RouteView) -> [String; 7] {
     [
-        sanitize(&route["name"]),
-        sanitize(&route["state"]),
-        count("received"),
-        count("delivered"),
-        count("queued"),
-        format!("{rate:.0}/s"),
+        escape(&route.name),
+        escape(&route.state),
+        route.received.to_string(),
+        route.delivered.to_string(),
+        route.queued.to_string(),
+        format!("{:.0}/s", route.delivered_per_second),
         other_counts(route),
     ]
 }
 
 /// Lists the counts of a route that have no column and are not zero.
-fn other_counts(route: &Value) -> String {
-    let count = |key: &str| route[key].as_u64().unwrap_or_default();
-    let causes = route["dropped"].as_object().into_iter().flatten();
-    let dropped: u64 = causes.filter_map(|(_, count)| count.as_u64()).sum();
+fn other_counts(route: &RouteView) -> String {
     // The two differ after a restart or a replay.
-    let stored = match count("dead_letters") {
-        stored if stored == count("dead_lettered") => 0,
+    let stored = match route.dead_letters as u64 {
+        stored if stored == route.dead_lettered => 0,
         stored => stored,
     };
     let counts = [
-        ("dropped", dropped),
-        ("dead lettered", count("dead_lettered")),
+        ("dropped", route.dropped.values().sum::<u64>()),
+        ("dead lettered", route.dead_lettered),
         ("stored dead letters", stored),
-        ("expired", count("expired")),
-        ("filtered", count("filtered")),
-        ("duplicates skipped", count("duplicates_suppressed")),
-        ("requeued", count("requeued")),
-        ("in flight", count("in_flight")),
-        ("lag", count("lag")),
+        ("expired", route.expired),
+        ("filtered", route.filtered),
+        ("duplicates skipped", route.duplicates_suppressed),
+        ("requeued", route.requeued),
+        ("in flight", route.in_flight),
+        ("lag", route.lag.unwrap_or_default()),
     ];
     let counts = counts.into_iter().filter(|(_, count)| *count > 0);
     let mut parts = Vec::from_iter(counts.map(|(name, count)| format!("{name} {count}")));
-    if let bytes @ 1.. = count("spooled_bytes") {
-        parts.push(format!("spool {}", approximate_size(bytes)));
+    if route.spooled_bytes > 0 {
+        parts.push(format!("spool {}", approximate_size(route.spooled_bytes)));
     }
     parts.join(", ")
 }
 
-fn path_row(path: &Value) -> [String; 5] {
-    let names = |key: &str| {
-        let all = as_array(&path[key]);
-        let named = Vec::from_iter(all.iter().take(MAX_NAMES).map(sanitize)).join(", ");
+fn path_row(path: &PathView) -> [String; 5] {
+    let names = |all: &[String]| {
+        let named = escape(&all[..all.len().min(MAX_NAMES)].join(", "));
         match all.len().saturating_sub(MAX_NAMES) {
             0 => named,
             more => format!("{named} and {more} more"),
         }
     };
     [
-        sanitize(&path["path"]),
-        sanitize(&path["kind"]),
-        names("writers"),
-        names("readers"),
-        path["peers"].to_string(),
+        escape(&path.path),
+        escape(&path.kind),
+        names(&path.writers),
+        names(&path.readers),
+        path.peers.to_string(),
     ]
 }
 
-fn broker_row(broker: &Value) -> [String; 4] {
-    let [name, state, protocol, address, url] =
-        ["name", "state", "protocol", "address", "url"].map(|key| sanitize(&broker[key]));
-    let address = if address.is_empty() { url } else { address };
-    [name, state, format!("{protocol} broker"), address]
-}
-
-fn listener_row(listener: &Value, status: &Value) -> [String; 4] {
-    let is_down = as_array(&status["alarms"])
-        .iter()
-        .any(|alarm| alarm["code"] == "component_down" && alarm["subject"] == listener["name"]);
-    let state = if is_down { "down" } else { "listening" };
-    let [name, protocol, address] =
-        ["name", "protocol", "address"].map(|key| sanitize(&listener[key]));
+fn broker_row(broker: &BrokerInfo) -> [String; 4] {
     [
-        name,
-        state.to_owned(),
-        format!("{protocol} listener"),
-        address,
+        escape(&broker.name),
+        escape(&broker.state),
+        format!("{} broker", escape(&broker.protocol)),
+        escape_optional(broker.address.as_ref().or(broker.url.as_ref())),
     ]
 }
 
-fn hub_row(hub: &Value) -> [String; 4] {
+fn listener_row(listener: &BoundView, status: &Status) -> [String; 4] {
+    let mut alarms = status.alarms.iter();
+    let is_down = alarms
+        .any(|alarm| alarm.code == AlarmCode::ComponentDown && alarm.subject == listener.name);
+    let state = if is_down { "down" } else { "listening" };
+    [
+        escape(&listener.name),
+        state.to_owned(),
+        format!("{} listener", escape(&listener.protocol)),
+        escape(&listener.address),
+    ]
+}
+
+fn hub_row(hub: &HubInfo) -> [String; 4] {
     [
         "hub".to_owned(),
         "online".to_owned(),
-        format!("link {}", link(hub)),
-        sanitize(&hub["address"]),
+        format!("link {}", link(&hub.transport, hub.rtt_seconds)),
+        escape(&hub.address),
     ]
 }
 
 /// Describes the transport and the round-trip time of a link.
-fn link(peer: &Value) -> String {
-    let millis = peer["rtt_seconds"].as_f64().unwrap_or_default() * 1000.0;
-    format!("over {}, {millis:.0} ms", sanitize(&peer["transport"]))
+fn link(transport: &str, rtt_seconds: f64) -> String {
+    format!("over {}, {:.0} ms", escape(transport), rtt_seconds * 1000.0)
 }
 
-fn site_row(site: &Value) -> [String; 5] {
-    let is_online = site["online"] == true;
-    let (state, link) = match site["last_seen_seconds"].as_u64() {
-        _ if is_online => ("online", link(site)),
+fn site_row(site: &SiteInfo) -> [String; 5] {
+    let (state, link) = match site.last_seen_seconds {
+        _ if site.online => {
+            let transport = site.transport.as_deref().unwrap_or_default();
+            (
+                "online",
+                link(transport, site.rtt_seconds.unwrap_or_default()),
+            )
+        }
         Some(seconds) => (
             "offline",
             format!("last seen {} ago", short_duration(seconds)),
@@ -165,24 +198,24 @@ fn site_row(site: &Value) -> [String; 5] {
         None => ("never seen", String::new()),
     };
     // The backlog of a site that is offline has grown since its last report.
-    let there = is_online.then(|| site["site_backlog"].to_string());
+    let there = site.online.then(|| site.site_backlog.to_string());
     [
-        sanitize(&site["name"]),
+        escape(&site.name),
         state.to_owned(),
         link,
         there.unwrap_or_default(),
-        site["hub_backlog"].to_string(),
+        site.hub_backlog.to_string(),
     ]
 }
 
-fn health_row(site: &Value) -> Option<[String; 6]> {
-    let health = &site["health"];
+fn health_row(site: &SiteInfo) -> Option<[String; 6]> {
+    let health = site.health.as_ref()?;
     Some([
-        sanitize(&site["name"]),
-        sanitize(health.get("state")?),
-        sanitize(&health["version"]),
-        sanitize(&health["config_hash"]),
-        health["alarm_count"].to_string(),
-        health["dead_letters"].to_string(),
+        escape(&site.name),
+        escape(&health.state),
+        escape(&health.version),
+        escape(&health.config_hash),
+        health.alarm_count.to_string(),
+        health.dead_letters.to_string(),
     ])
 }

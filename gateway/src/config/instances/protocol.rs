@@ -166,7 +166,7 @@ fn adapter_for_url<'a>(
         && let Some(usual) = scheme_for_port(authority, brokers)
         && let usual = keeping_tls(usual, section, brokers.iter().copied())
         && scheme != Some(usual.written)
-        && selected.is_none_or(|adapter| lacks_required_key(section, adapter))
+        && selected.is_none_or(|adapter| missing_key(section, adapter).is_some())
     {
         let message = match selected {
             Some(_) => {
@@ -188,6 +188,18 @@ fn adapter_for_url<'a>(
             "`tls://` selects {}, but this is the port of another protocol", adapter.title;
             help: "write `url = \"{}://{authority}\"`, or else add `protocol = {:?}`",
                 usual.written, adapter.protocol);
+        return None;
+    }
+
+    // Without the protocol's name, the missing key would make no sense to the user of another one.
+    if scheme == Some("tcp")
+        && let Some(adapter) = selected
+        && let Some(key) = missing_key(section, adapter)
+    {
+        let title = adapter.title;
+        report!(out, error "E009" at location, "`tcp://` selects {title}, which needs `{key}`";
+            help: "for {title}, add `{key}`, as in `{key} = \"sub\"`; for another protocol, write \
+                   its own scheme, such as `mqtt://`, `amqp://`, `nats://` or `kafka://`");
         return None;
     }
 
@@ -239,11 +251,11 @@ fn other_broker_with_tls(
     scheme_for_port(authority, &others).filter(|usual| usual.tls)
 }
 
-/// Returns whether the table lacks the first of the options that `adapter` requires.
-fn lacks_required_key(section: &Section, adapter: &AnyAdapter) -> bool {
+/// Returns the first of the options that `adapter` requires, if the table lacks it.
+fn missing_key(section: &Section, adapter: &AnyAdapter) -> Option<String> {
     let schema = (adapter.options_schema)();
-    let first = schema["required"][0].as_str();
-    first.is_some_and(|key| !section.has(key))
+    let first = schema["required"][0].as_str()?;
+    (!section.has(first)).then(|| first.to_owned())
 }
 
 /// Reports a URL whose scheme is missing or belongs to no adapter.

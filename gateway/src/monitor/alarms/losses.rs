@@ -76,9 +76,9 @@ const fn remedy_for_route(cause: LossCause) -> Option<&'static str> {
              `overflow = \"spill\"` on the route."
         }
         LossCause::Dropped(DropCause::Expired) => {
-            "Bring the destination back, or speed it up. To let messages wait longer, raise the \
-             route's `timeout`. By default, QoS 0 waits only a minute, so publish \
-             with QoS 1 what must outlast an outage."
+            "Bring the destination back, or speed it up. QoS 0 waits only a minute for an MQTT \
+             destination; to keep it, set `overflow = \"spill\"` on the route. If the route has a \
+             `timeout` that is too short, raise it."
         }
         LossCause::Dropped(DropCause::TooLarge) => {
             "Raise the size limit that `weida-gateway tap {route}` names, or send smaller messages. \
@@ -127,8 +127,12 @@ mod tests {
                 };
                 losses.alarm("up").remedy
             });
-            let is_full = cause == DropCause::QueueFull.into();
-            assert_eq!(route.contains("spill"), is_full, "{cause:?}");
+            let spool_helps = [DropCause::QueueFull, DropCause::Expired].map(LossCause::from);
+            assert_eq!(
+                route.contains("spill"),
+                spool_helps.contains(&cause),
+                "{cause:?}"
+            );
             assert!(!listener.contains("spill") && !listener.contains("tap"));
         }
     }

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 use weida_engine::adapter::IncidentKind;
 
 /// The urgency of an alarm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = AlarmSeverity)]
 pub enum Severity {

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::message::untrusted::escape_name;
@@ -38,7 +38,7 @@ const FEW_MARKS: usize = 1024;
 const MAX_EXAMPLE_CHARS: usize = 80;
 
 /// The refusals of a listener in the last ten minutes that have one cause.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct RecentRefusals {
     /// `connect`, `publish` or `subscribe`.
     op: String,
@@ -47,11 +47,11 @@ pub(crate) struct RecentRefusals {
     /// Number of refusals.
     count: u64,
     /// The number and the cause as a sentence, with the latest example if there is one.
-    pub(super) message: String,
+    pub(crate) message: String,
     /// What to do if the clients are the operator's own. Empty if that is not known.
     remedy: String,
     /// Seconds since the last one.
-    last_seen_seconds: u64,
+    pub(crate) last_seen_seconds: u64,
 }
 
 /// The counters of a listener at one moment.

@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use data_encoding::HEXLOWER;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::adapter::Preview;
@@ -21,45 +21,45 @@ const MAX_HEADERS: usize = 16;
 const MAX_TEXT_BYTES: usize = 512;
 
 /// One message and its way through a route.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct TapRecord {
     /// Position among the messages that the tap selected, from 1. Gaps are messages that were not
     /// sampled.
-    number: u64,
+    pub(crate) number: u64,
     /// When the route received the message, in milliseconds since the Unix epoch.
-    received_at_ms: u64,
-    #[serde(skip)]
+    pub(crate) received_at_ms: u64,
+    #[serde(skip, default = "Instant::now")]
     pub(super) received_at: Instant,
     /// Authenticated principal or weida peer that sent the message.
-    principal: Option<String>,
+    pub(crate) principal: Option<String>,
     /// Client ID of the sender. Not authenticated.
-    client_id: Option<String>,
+    pub(crate) client_id: Option<String>,
     /// The broker from which the message was read.
-    broker: Option<String>,
+    pub(crate) broker: Option<String>,
     /// In the tap of a path, the route that wrote the message there.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) writer: Option<String>,
     /// The message as the source delivered it, or as it is at the tapped path.
-    input: MessageSample,
+    pub(crate) input: MessageSample,
     /// The message as the destination gets it. Absent at a path, or if the route's rules stopped it.
-    pub(super) output: Option<MessageSample>,
+    pub(crate) output: Option<MessageSample>,
     /// The reply to a request.
-    reply: Option<MessageSample>,
+    pub(crate) reply: Option<MessageSample>,
     pub(crate) outcome: TapOutcome,
     /// Why the message was not delivered.
     pub(crate) reason: Option<String>,
     /// The `cause` label under which a failed message is counted.
-    cause: Option<String>,
+    pub(crate) cause: Option<String>,
     /// Acknowledgement level that a delivered message reached.
-    level: Option<String>,
+    pub(crate) level: Option<String>,
     /// Number of attempts that may have reached the destination.
     attempts: u32,
     /// Time from receiving the message to its outcome.
-    seconds: Option<f64>,
+    pub(crate) seconds: Option<f64>,
 }
 
 /// The outcome of a tapped message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum TapOutcome {
     /// The message has no outcome yet.
@@ -87,29 +87,29 @@ pub(crate) enum TapOutcome {
 }
 
 /// The start of a message: up to 16 headers and 4 KiB of payload.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct MessageSample {
     /// The broker or listener that gets an output, and the queue or other object there.
     #[serde(skip_serializing_if = "Option::is_none")]
-    destination: Option<String>,
+    pub(crate) destination: Option<String>,
     /// The request that carries an output, with `***` for what may be a secret.
     #[serde(skip_serializing_if = "Option::is_none")]
-    request: Option<String>,
+    pub(crate) request: Option<String>,
     /// Topic, subject or routing key. Absent for a reply, or if it cannot be built.
-    topic: Option<String>,
-    content_type: Option<String>,
+    pub(crate) topic: Option<String>,
+    pub(crate) content_type: Option<String>,
     /// Headers in their original order. Values that look like credentials are hidden.
-    headers: Vec<[String; 2]>,
+    pub(crate) headers: Vec<[String; 2]>,
     /// Size of the whole payload.
-    payload_bytes: usize,
+    pub(crate) payload_bytes: usize,
     /// The start of the payload, if it is valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
-    payload: Option<String>,
+    pub(crate) payload: Option<String>,
     /// The start of the payload in hexadecimal, if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
-    payload_hex: Option<String>,
+    pub(crate) payload_hex: Option<String>,
     /// Whether a part of the payload or some headers are left out.
-    truncated: bool,
+    pub(crate) truncated: bool,
 }
 
 /// The fields of a [`TapRecord`] that are known when the message finishes.

@@ -257,7 +257,7 @@ fn only_routes_to_subscribers_get_an_exclusive_queue() {
         .filter(|line| line.contains("are missed"))
         .collect();
     assert!(
-        matches!(missed[..], [line] if line.contains("route amqp-in:")),
+        matches!(missed[..], [line] if line.starts_with("  amqp-in:")),
         "{output}"
     );
 }

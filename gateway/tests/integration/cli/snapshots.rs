@@ -124,6 +124,14 @@ fn route_test_shows_what_the_destination_gets_without_its_login() {
 }
 
 #[test]
+fn check_gives_each_route_a_line_and_makes_each_statement_once() {
+    let printed = run("-c routes.toml check --allow-overcommit", None);
+    // The rest depends on the machine's memory and disk.
+    let (start, _) = printed.split_once("During an outage").unwrap();
+    assert_snapshot("check", start);
+}
+
+#[test]
 fn help_lists_shared_options_under_their_own_headings() {
     assert_snapshot("help", &run("routes list --help", None));
 }

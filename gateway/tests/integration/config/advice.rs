@@ -213,6 +213,8 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     (TO, "to = { broker = 'web', subject = 'a' }", "`path`", "to = { broker = 'web', path = '/a' }"),
     (TO, "to = { broker = 'web', batch = { format = 'influx', time = 'now' } }", "{json.time}",
         "to = { broker = 'web', batch = { format = 'influx', time = '{json.time}' } }"),
+    (ROUTE, "+window = '1m'", "remove it; `report.every`", "+"),
+    (MQTT_URL, "url = 'tcp://plant:1884'", "for ZeroMQ, add `pattern`", "url = 'mqtt://plant:1884'"),
     (ROUTE, "+dedup = false", "remove it", "+"),
     (TO, "to = { broker = 'rabbit', exchange = 'e', subject = 'a' }",
         "`topic`", "to = { broker = 'rabbit', exchange = 'e', topic = 'a' }"),

@@ -237,7 +237,7 @@ fn check_says_that_a_route_is_not_ordered() {
         "{MQTT}[[broker]]\nname = 'hook'\nurl = 'http://localhost'\n[[route]]\nname = 'r'\n\
          from = {{ listener = 'mqtt', topic = '#' }}\nto = {{ broker = 'hook', ordered = false }}"
     ));
-    assert!(gateway.stdout_of("check").contains("; not ordered"));
+    assert!(gateway.stdout_of("check").contains("  not ordered"));
 }
 
 /// The gateway posts the event to its own listener, which publishes it to the MQTT client.

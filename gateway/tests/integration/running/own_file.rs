@@ -72,6 +72,24 @@ fn edit_is_tested_and_reported_until_it_is_reloaded() {
 }
 
 #[test]
+fn reload_names_the_variable_that_overrides_an_edit() {
+    let mut gateway = with_admin_address();
+    let variable = "WEIDA_GATEWAY__ROUTE__HOT__MAX_IN_FLIGHT";
+    gateway.edit("> 30'", "> 30'\nmax_in_flight = 5");
+    gateway.start_as(|builder| builder.env(variable, "7"));
+    gateway.edit("> 30", "> 50");
+    assert!(!run(&gateway, "reload").1.contains(variable));
+
+    gateway.edit("max_in_flight = 5", "max_in_flight = 6");
+    let warning = format!(
+        "the edit of `route.hot.max_in_flight` has no effect, because the gateway's variable \
+         {variable} overrides it"
+    );
+    assert_prints(&gateway, "reload", 0, &warning);
+    assert_eq!(gateway.wait_for_log("LIF024")["variable"], variable);
+}
+
+#[test]
 fn command_for_a_copy_does_not_reach_the_original() {
     let mut gateway = with_admin_address();
     gateway.start();

@@ -320,13 +320,12 @@ fn check_prints_the_guarantee_from_each_outer_source() {
     let routes = nats.to_owned() + &reader("out", "pattern = 'subscribe'");
     let gateway = Gateway::builder().config(&config("publish", &routes));
     let printed = gateway.stdout_of("check");
-    let (_, reader) = printed.split_once("route out: ").unwrap();
     for line in [
-        "\n  from listener mqtt through /plant: at-least-once\n",
-        "\n  from broker nats through /plant: at-most-once (",
-        "\n  during an outage, messages wait in the spool",
+        "\n  out: from listener mqtt through /plant: at-least-once\n",
+        "\n  out: from broker nats through /plant: at-most-once (",
+        "\n  out: messages wait in the spool",
     ] {
-        assert!(reader.contains(line), "{printed}");
+        assert!(printed.contains(line), "{printed}");
     }
 }
 
@@ -344,8 +343,12 @@ fn check_prints_the_ordering_unit_of_each_writer() {
         let routes = format!("{mqtt_keys}\n{kafka}\n{kafka_keys}\n{out}");
         let gateway = Gateway::builder().config(&config("publish", &routes));
         let printed = gateway.stdout_of("check");
-        let (_, reader) = printed.split_once("route out: ").unwrap();
-        let line = reader.lines().next().unwrap();
-        assert!(line.contains(&format!("ordered per {unit}")), "{line}");
+        let statement = format!("ordered per {unit}");
+        let mut lines = printed.lines().filter_map(|line| line.split_once(": "));
+        let is_about_reader = |routes: &str| routes.ends_with(" out") || routes == "  all routes";
+        assert!(
+            lines.any(|(routes, text)| is_about_reader(routes) && text.starts_with(&statement)),
+            "{printed}"
+        );
     }
 }

@@ -152,6 +152,26 @@ fn check_and_the_alarm_print_the_id_line_that_keeps_the_state() {
     assert_eq!(route["dead_letters"], 0);
 }
 
+#[test]
+fn reload_warns_once_that_a_renamed_route_leaves_its_backlog() {
+    let (gateway, _socket) = with_stored_messages();
+    let warnings =
+        || String::from_utf8(gateway.command("reload").output().unwrap().stderr).unwrap();
+    gateway.edit("name = 'out'", "name = 'kept'\nid = 'out'");
+    assert!(!warnings().contains("stored messages"));
+    gateway.edit("id = 'out'", "");
+    let printed = warnings();
+    for part in [
+        "warning: `out` was removed or renamed",
+        "id = \"out\"",
+        "spool move out",
+    ] {
+        assert_eq!(printed.matches(part).count(), 1, "{printed}");
+    }
+    wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
+    assert!(!warnings().contains("stored messages"));
+}
+
 /// Replaces the route `out` and its stored messages by the route `new`.
 fn with_orphaned_spool() -> (BlockingGateway, TcpListener) {
     let (gateway, socket) = with_stored_messages();

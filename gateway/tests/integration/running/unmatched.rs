@@ -1,11 +1,10 @@
-//! Tests of the hint for a route that has matched nothing.
+//! Tests of the topics that nothing takes, and of the hint for a route that has matched nothing.
 
 use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use crate::common::brokers::accept_mqtt;
 use crate::common::running::{BlockingGateway, MQTT, MqttStream, wait_until};
 
 fn route(name: &str, from: &str) -> String {
@@ -47,7 +46,7 @@ fn misspelled_filter_at_a_listener_shows_similar_topics_until_it_matches() {
         publish(&mut client, "plant/7/temp");
     });
     assert_eq!(similar, json!(["plant/7/temp"]));
-    assert_eq!(hint(&gateway, "elsewhere")["similar_topics"], json!([]));
+    assert_eq!(hint(&gateway, "elsewhere"), Value::Null);
     let expected = "route r has matched nothing yet: no message has arrived for `plnat/#`; \
                     similar topics seen: `plant/7/temp`";
     assert!(gateway.stdout_of("status").contains(expected));
@@ -60,7 +59,6 @@ fn misspelled_filter_at_a_listener_shows_similar_topics_until_it_matches() {
     let log = gateway.log();
     let is_about_r = |line: &&Value| line["code"] == "RTE021" && line["route"] == "r";
     assert_eq!(log.iter().filter(is_about_r).count(), 1);
-    assert!(!json!(log).to_string().contains("plant/7"));
 
     // The route keeps its counters, but they say nothing about its new filter.
     gateway.reload_with("'plant/#'", "'plant/+'");
@@ -73,30 +71,50 @@ fn misspelled_filter_at_a_listener_shows_similar_topics_until_it_matches() {
 }
 
 #[test]
-fn route_from_a_broker_is_shown_the_topics_of_other_routes() {
-    let socket = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = socket.local_addr().unwrap();
-    let routes = route("r", "broker = 'b', topic = 'plant/+/tmep', qos = 0")
-        + &route("all", "broker = 'b', topic = 'plant/+/temp', qos = 0");
-    let gateway = BlockingGateway::run(&format!(
-        "{MQTT}{routes}[[broker]]\nname = 'b'\nurl = 'mqtt://{address}'\nmqtt.version = '5'"
-    ));
-    assert!(hint(&gateway, "r").is_null(), "the route is not connected");
-    let mut broker = accept_mqtt(&socket);
-    let mut filters = 0;
-    while filters < 2 {
-        let subscribe = broker.receive(0x82);
-        let count = subscribe.windows(5).filter(|part| part == b"plant").count();
-        broker.send(0x90, &[&subscribe[..2], &vec![0; 1 + count]].concat());
-        filters += count;
+fn topic_that_nothing_takes_is_named_and_a_quiet_route_gets_no_hint() {
+    let writer = "[[route]]\nname = 'in'\nfrom = { listener = 'mqtt', topic = 'hall/#' }\n\
+                  to.weida = '/hall'\n";
+    let routes = route("batches", "listener = 'mqtt', topic = 'plant/+/batch'")
+        + &route("quiet", "listener = 'mqtt', topic = 'plant/+/patch'")
+        + &route("reader", "weida = '/hall', topic = 'hall.*.batch'");
+    let gateway = BlockingGateway::run(&format!("{MQTT}{writer}{routes}"));
+    let mut client = gateway.client("a");
+    client.send(0x82, b"\0\x01\0\0\x04chat\0");
+    client.receive(0x90);
+    for topic in [
+        "plant/1/batch",
+        "hall/1/batch",
+        "chat",
+        "office/3",
+        "hall/3/Batch",
+    ] {
+        publish(&mut client, topic);
     }
-    let port = address.port();
-    let advice = format!("to at `b`; `mosquitto_sub -h 127.0.0.1 -p {port} -t '#' -v` shows all");
-    wait_until(|| gateway.stdout_of("status").contains(&advice));
-    let similar = similar_after(&gateway, "r", || publish(&mut broker, "plant/7/temp"));
-    assert!(!gateway.stdout_of("status").contains(&advice));
-    assert_eq!(similar, json!(["plant/7/temp"]));
-    assert!(hint(&gateway, "all").is_null());
+    let named = |entries: &[Value]| {
+        let text = |entry: &Value| format!("{} {}", entry["at"], entry["topic"]);
+        let mut named = Vec::from_iter(entries.iter().map(text));
+        named.sort();
+        named.join(", ").replace(['"', '\\'], "")
+    };
+    let expected = "/hall hall/3/Batch, mqtt office/3";
+    wait_until(|| {
+        named(
+            gateway.get("status")["unmatched_topics"]
+                .as_array()
+                .unwrap(),
+        ) == expected
+    });
+    wait_until(|| {
+        let mut log = gateway.log();
+        log.retain(|line| line["code"] == "RTE027");
+        named(&log) == expected
+    });
+    let status = gateway.stdout_of("status");
+    assert!(
+        status.contains("at mqtt, no route or subscriber took `office/3`"),
+        "{status}"
+    );
+    assert!(!status.contains("has matched nothing"), "{status}");
 }
 
 #[test]

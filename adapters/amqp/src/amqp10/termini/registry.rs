@@ -40,6 +40,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 pub struct TerminusRegistry {
     storage: Arc<TerminusStore>,
     clock: StoreClock,
+    /// The start of the absence of a link whose row does not have one, as after a crash.
+    loaded_at: u64,
     state: Mutex<RegistryState>,
     /// Signals that messages may have been orphaned.
     orphaned: watch::Sender<()>,
@@ -86,6 +88,8 @@ pub struct DurableLinkInfo {
     pub address: Box<str>,
     /// Whether the link is currently attached.
     pub is_attached: bool,
+    /// The time since the link was detached.
+    pub absence: Option<Duration>,
     /// The number of unsettled messages.
     pub messages: u64,
     /// The stored size of those messages.
@@ -143,6 +147,7 @@ impl TerminusRegistry {
     pub async fn load(store: Arc<dyn Store>, clock: StoreClock) -> Result<Arc<Self>, StoreError> {
         let registry = Self {
             storage: Arc::new(TerminusStore::new(store)),
+            loaded_at: clock.millis(Instant::now()),
             clock,
             state: Mutex::default(),
             orphaned: watch::Sender::new(()),
@@ -427,6 +432,7 @@ impl TerminusRegistry {
                 name: terminus.row.name.clone(),
                 address: terminus.row.address.clone(),
                 is_attached: terminus.is_attached,
+                absence: self.absence(terminus),
                 messages,
                 bytes,
             }
@@ -438,6 +444,22 @@ impl TerminusRegistry {
     /// Returns the number of deleted links.
     pub fn delete_by_number(&self, number: u64) -> usize {
         self.delete_where(|terminus| !terminus.is_attached && terminus.number == number)
+    }
+
+    /// Deletes those of the links `numbers` that have been detached for at least `absence`. Returns
+    /// the number of deleted links.
+    pub fn delete_absent(&self, numbers: &HashSet<u64>, absence: Duration) -> usize {
+        self.delete_where(|terminus| {
+            numbers.contains(&terminus.number) && self.absence(terminus) >= Some(absence)
+        })
+    }
+
+    fn absence(&self, terminus: &Terminus) -> Option<Duration> {
+        if terminus.is_attached {
+            return None;
+        }
+        let left_at = terminus.row.left_at.unwrap_or(self.loaded_at);
+        Some(self.clock.age(left_at, Instant::now()))
     }
 
     /// Deletes a link unless it is attached.
@@ -703,14 +725,13 @@ impl Drop for LinkLease {
             registry.delete(&mut state, &self.key);
         } else if let Some(terminus) = state.links.get_mut(&self.key) {
             terminus.is_attached = false;
-            let Some(secs) = terminus.row.life_secs else {
-                return;
-            };
-            let at = Instant::now() + Duration::from_secs(secs.into());
-            terminus.expires_at = Some(at);
             terminus.row.left_at = Some(registry.clock.millis(Instant::now()));
             let value = rows::encode_row(&key, &terminus.row);
-            state.expiries.insert((at, self.key));
+            if let Some(secs) = terminus.row.life_secs {
+                let at = Instant::now() + Duration::from_secs(secs.into());
+                terminus.expires_at = Some(at);
+                state.expiries.insert((at, self.key));
+            }
             registry.storage.enqueue(key, Some(value));
         }
     }

@@ -240,6 +240,29 @@ async fn durable_links_are_limited_per_principal() {
     harness.shutdown().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn only_links_that_are_long_absent_are_purged() {
+    let hour = Duration::from_hours(1);
+    let store = store();
+    let harness = Harness::start(&store).await;
+    drop(harness.open("abandoned", None).await);
+    drop(harness.open("returned", None).await);
+    let (recent, _) = harness.open("recent", None).await;
+    tokio::time::sleep(2 * hour).await;
+    drop(recent);
+    let links = harness.termini.links();
+    let numbers = links.iter().map(|link| link.number).collect();
+    let (returned, _) = harness.open("returned", None).await;
+
+    assert_eq!(harness.termini.delete_absent(&numbers, hour), 1);
+    let links = harness.termini.links();
+    let mut left = Vec::from_iter(links.iter().map(|link| (&*link.name, link.absence)));
+    left.sort_unstable();
+    assert_eq!(left, [("recent", Some(Duration::ZERO)), ("returned", None)]);
+    drop(returned);
+    harness.shutdown().await;
+}
+
 /// An operator can delete a detached link, but not an attached one.
 #[tokio::test(start_paused = true)]
 async fn only_detached_links_can_be_deleted() {

@@ -47,12 +47,14 @@ fn describe(absence: &LongAbsence, messages: usize, sessions: usize) -> Reason {
     let days = absence.duration.as_secs() / 86_400;
     let mut text =
         format!("client {id:?} has been absent for {days} days, with {messages} queued messages");
-    if sessions > 1 {
-        text.push_str(&format!("; {sessions} sessions are affected"));
-    }
     let number = absence.session.number();
-    Reason::from(text).with_remedy(format!(
+    let mut remedy = format!(
         "If the client will not return, delete its session with `weida-gateway sessions end \
          {number} --purge`."
-    ))
+    );
+    if sessions > 1 {
+        text.push_str(&format!("; {sessions} sessions are affected"));
+        remedy.push_str(" `weida-gateway sessions --absent 7d` lists the others.");
+    }
+    Reason::from(text).with_remedy(remedy)
 }

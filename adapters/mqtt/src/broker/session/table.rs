@@ -8,7 +8,7 @@
 //!                     +----------------------- acquire ---------+
 //! ```
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -513,17 +513,49 @@ impl SessionTable {
                         SessionState::Online(client_handle) => Some(Arc::clone(client_handle)),
                         SessionState::Offline(_) => None,
                     };
-                    (Arc::clone(&entry.session), client_handle)
+                    (
+                        Arc::clone(&entry.session),
+                        client_handle,
+                        self.absence(entry),
+                    )
                 })
                 .collect();
             // Build the views outside the lock so that logins are not delayed.
-            let sessions = snapshot.iter();
-            all.extend(
-                sessions
-                    .map(|(session, client)| view::to_client_session(session, client.as_deref())),
-            );
+            all.extend(snapshot.iter().map(|(session, client, absence)| {
+                view::to_client_session(session, client.as_deref(), *absence)
+            }));
         }
         all
+    }
+
+    /// Returns the time since the client of an offline session left.
+    fn absence(&self, entry: &SessionEntry) -> Option<Duration> {
+        match &entry.state {
+            SessionState::Online(_) => None,
+            SessionState::Offline(offline) => Some(self.clock.age(offline.left_at, Instant::now())),
+        }
+    }
+
+    /// Deletes those of the sessions `numbers` that have been offline for at least `absence`, and
+    /// returns how many.
+    pub(crate) fn delete_absent(&self, numbers: &HashSet<u64>, absence: Duration) -> usize {
+        let mut count = 0;
+        for stripe in &self.stripes {
+            let _batch = self.journal().atomic_batch();
+            let mut stripe = stripe.lock();
+            let found = stripe.iter().filter(|(_, entry)| {
+                numbers.contains(&entry.session.number()) && self.absence(entry) >= Some(absence)
+            });
+            let keys: Vec<TableKey> = found.map(|(key, _)| key.clone()).collect();
+            let remove = |key| self.remove_session(&mut stripe, key, LossCause::SubscriberLeft);
+            let ended: Vec<EndedSession> = keys.iter().filter_map(remove).collect();
+            drop(stripe);
+            count += ended.len();
+            for ended in ended {
+                ended.finish();
+            }
+        }
+        count
     }
 
     /// Returns the topic filters of the session with this number.

@@ -1,6 +1,7 @@
 //! Converts a session to the `ClientSession` that the admin API lists.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_engine::adapter::ClientSession;
@@ -11,6 +12,7 @@ use super::{ConnectionHandle, Session};
 pub(super) fn to_client_session(
     session: &Session,
     client: Option<&ConnectionHandle>,
+    absence: Option<Duration>,
 ) -> ClientSession {
     let key = session.key();
     let session_ref = client.map(ConnectionHandle::session_ref);
@@ -26,6 +28,7 @@ pub(super) fn to_client_session(
         address: session_ref.and_then(|session_ref| session_ref.address.clone()),
         connected: client.is_some(),
         ages: client.map(|client| client.activity.ages(Instant::now())),
+        absence,
         load: ClientLoad {
             filters: session.subscriptions().len(),
             in_flight: client.map_or(0, |client| client.in_flight.load(Ordering::Relaxed)),

@@ -239,6 +239,7 @@ impl ConnectionDriver {
             return (PublishVerdict::Accepted, dispatched);
         }
         if self.server.mqtt().routes_only {
+            self.record_if_unmatched(&publish.topic, dispatched);
             return (PublishVerdict::NoSubscribers, dispatched);
         }
         let origin = self.session.number();
@@ -268,10 +269,20 @@ impl ConnectionDriver {
         }
         // A retained message counts as accepted even without subscribers.
         let verdict = match delivered.matched {
-            0 if !retains => PublishVerdict::NoSubscribers,
+            0 if !retains => {
+                self.record_if_unmatched(&topic, dispatched);
+                PublishVerdict::NoSubscribers
+            }
             _ => PublishVerdict::Accepted,
         };
         (verdict, dispatched)
+    }
+
+    /// Records the topic of a message without a subscriber, if it has matched no route either.
+    fn record_if_unmatched(&self, topic: &TopicName, dispatched: DispatchResult) {
+        if dispatched.matched_routes() == 0 {
+            self.server.metrics.unmatched_topics.record(topic.as_str());
+        }
     }
 
     /// Returns whether the message needs to be stored and the store is full. Always false for MQTT

@@ -225,6 +225,29 @@ async fn queues_of_random_client_ids_give_way_in_the_store() {
 }
 
 #[tokio::test]
+async fn purge_deletes_only_sessions_that_are_still_long_absent() {
+    let server = TestServer::with_disk(config(), &Disk::new()).await;
+    for id in ["abandoned", "returned", "unselected"] {
+        visit(&server, id, "t").await;
+    }
+    advance_clock(2 * DAY).await;
+    visit(&server, "recent", "t").await;
+    let mut sessions = server.handle.sessions();
+    for session in &sessions {
+        let is_long = session.absence.unwrap() >= 2 * DAY;
+        assert_eq!(is_long, session.client_id != "recent");
+    }
+    sessions.retain(|session| session.client_id != "unselected");
+    let numbers = sessions.iter().map(|session| session.number).collect();
+    let _returned = Client::connect(server.addr, options("returned")).await;
+
+    assert_eq!(server.handle.delete_absent_sessions(&numbers, DAY), 1);
+    for id in ["abandoned", "returned", "unselected", "recent"] {
+        assert_eq!(has_session(&server, id), id != "abandoned", "{id}");
+    }
+}
+
+#[tokio::test]
 async fn long_absence_with_messages_is_reported_with_the_command_that_ends_it() {
     let server = TestServer::with_disk(config(), &Disk::new()).await;
     visit(&server, "ann-idle", "other").await;

@@ -48,6 +48,12 @@ pub trait Component: Any + Send + Sync {
         false
     }
 
+    /// Deletes those of the sessions `numbers` whose clients have been absent for at least `absence`,
+    /// and returns how many. A client that connects meanwhile must keep its session.
+    fn delete_absent_sessions(&self, _numbers: &HashSet<u64>, _absence: Duration) -> usize {
+        0
+    }
+
     /// Returns false while the component cannot write its sessions to the store.
     fn is_persisting(&self) -> bool {
         true
@@ -62,6 +68,12 @@ pub trait Component: Any + Send + Sync {
     /// whose clients exchange messages without a route needs this.
     fn messages_served(&self, _listener: &str) -> Option<u64> {
         None
+    }
+
+    /// Returns the name of each listener with the topics that it has acknowledged and discarded since
+    /// the last call, because no route or subscriber takes them.
+    fn take_unmatched_topics(&self) -> Vec<(Arc<str>, HashSet<Box<str>>)> {
+        Vec::new()
     }
 
     /// Runs at the start of a shutdown, while the routes still take messages.
@@ -348,6 +360,8 @@ pub struct ClientSession {
     pub connected: bool,
     /// The time since the client connected, and since it last sent data.
     pub ages: Option<(Duration, Duration)>,
+    /// The time since the client left, if it is not connected.
+    pub absence: Option<Duration>,
     /// The client's subscription and message counts.
     pub load: crate::adapter::clients::ClientLoad,
     /// What the client has sent in this session.

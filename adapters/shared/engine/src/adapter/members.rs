@@ -1,9 +1,9 @@
 //! The gateways of a cluster, as the coordinator reports them and the admin API shows them.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// A gateway of the cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct GatewayView {
     /// The gateway's host name and admin address.
@@ -29,7 +29,7 @@ pub struct GatewayView {
 }
 
 /// The state of a gateway in its cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum GatewayPhase {
@@ -45,7 +45,7 @@ pub enum GatewayPhase {
 }
 
 /// The role of a gateway in its cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum GatewayRole {

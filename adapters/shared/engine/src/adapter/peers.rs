@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// One connection to a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,8 +29,9 @@ pub struct PeerConnection {
 }
 
 /// A gateway that connects to this one, and has a `[[peer]]` entry or an ACL rule of its own.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
 pub struct SiteInfo {
     /// The `[[peer]]` name, or else the key.
     pub name: String,
@@ -65,8 +66,9 @@ pub struct SiteInfo {
 }
 
 /// The report of a site about itself. The hub cannot verify it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
 pub struct SiteHealth {
     /// Whether it has no alarm above `info`, apart from those about the health of its own sites.
     pub healthy: bool,
@@ -85,7 +87,7 @@ pub struct SiteHealth {
 }
 
 /// An alarm of a site. Long texts are cut off.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SiteAlarm {
     /// The kind of alarm.
@@ -97,7 +99,7 @@ pub struct SiteAlarm {
 }
 
 /// A gateway that has connected with a key that the configuration does not name.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UnknownKey {
     /// The fingerprint of the key.
@@ -109,7 +111,7 @@ pub struct UnknownKey {
 }
 
 /// A gateway to which this one has connected.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HubInfo {
     /// Its URL, without the key.
@@ -121,7 +123,7 @@ pub struct HubInfo {
 }
 
 /// An operation of a peer that no ACL rule allows.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeniedPeer {
     /// The fingerprint of its key.

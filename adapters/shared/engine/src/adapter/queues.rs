@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::engine::{RouteStore, SpoolContents};
@@ -13,8 +13,9 @@ use crate::store::Batch;
 use crate::{BoxFuture, StoreError};
 
 /// A queue, a path with durable subscriptions, or one such subscription.
-#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(default)]
 pub struct QueueInfo {
     /// The weida path. For a subscription, the gateway chose it.
     pub path: String,
@@ -54,7 +55,7 @@ pub struct QueueInfo {
 }
 
 /// What a path serves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "kebab-case")]
 pub enum QueueKind {

@@ -1,5 +1,6 @@
 //! Counters of a route that its engine does not keep.
 
+use std::collections::HashSet;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
@@ -45,11 +46,11 @@ pub struct RouteStats {
     interventions: AtomicU64,
     reports: DeliveryReports,
     tokens: RandomState,
-    /// Samples the topics of the route's messages.
-    pub received_topics: TopicSampler,
     /// Samples the topics that match no route of the route's listener. A listener uses the sampler
     /// of one of its routes.
     pub unrouted_topics: TopicSampler,
+    /// The topics, as at the route's source, of the messages that nothing has taken at its path.
+    pub unmatched_topics: UnmatchedTopics,
 }
 
 impl RouteStats {
@@ -175,6 +176,31 @@ impl TopicSampler {
     }
 }
 
+/// Collects the topics of messages that were discarded because no route or subscriber takes them.
+///
+/// It keeps each topic once, so that a busy one cannot hide another.
+#[derive(Debug, Default)]
+pub struct UnmatchedTopics(Mutex<HashSet<Box<str>>>);
+
+impl UnmatchedTopics {
+    /// The most topics that are collected between two calls of [`take`](Self::take).
+    pub const MAX_TOPICS: usize = 100;
+
+    /// Keeps the first [`TopicSampler::MAX_TOPIC_BYTES`] of `topic`, unless the set is full.
+    pub fn record(&self, topic: &str) {
+        let topic = &topic[..topic.floor_char_boundary(TopicSampler::MAX_TOPIC_BYTES)];
+        let mut topics = self.0.lock();
+        if topics.len() < Self::MAX_TOPICS && !topics.contains(topic) {
+            topics.insert(topic.into());
+        }
+    }
+
+    /// Removes and returns the collected topics.
+    pub fn take(&self) -> HashSet<Box<str>> {
+        std::mem::take(&mut *self.0.lock())
+    }
+}
+
 /// Tracks the delivery reports that a route sends to its senders. This state is kept across
 /// reloads, which replace the route's sources.
 #[derive(Debug, Default)]
@@ -224,5 +250,21 @@ mod tests {
             sampler.offer(topic);
         }
         assert_eq!(sampler.take(0).concat(), "ab");
+    }
+
+    #[test]
+    fn busy_unmatched_topic_hides_no_other_and_the_set_is_bounded() {
+        let topics = UnmatchedTopics::default();
+        for _ in 0..1000 {
+            topics.record("busy");
+        }
+        topics.record(&"ä".repeat(1000));
+        for number in 0..1000 {
+            topics.record(&number.to_string());
+        }
+        let taken = topics.take();
+        assert_eq!(taken.len(), UnmatchedTopics::MAX_TOPICS);
+        assert!(taken.contains(&*"ä".repeat(128)));
+        assert!(topics.take().is_empty());
     }
 }

@@ -4,6 +4,9 @@ const USE_TOPIC: &str = "rename it to `topic`";
 const USE_LOG_LEVEL: &str = "remove it, and set `level` in a table `[telemetry.log]`";
 const USE_DECLARE: &str =
     "write `declare = {}`, or replace it with `topology = \"off\"` to declare nothing";
+const EXPLAIN_WINDOW: &str = "remove it; `report.every` forwards one summary of each period, \
+    `max_in_flight` limits the unacknowledged messages, and `dedup.window` is how long message IDs \
+    are remembered";
 
 const AMQP: &[&str] = &["amqp091", "amqp10"];
 
@@ -31,6 +34,8 @@ const HINTS: &[Hint] = &[
         "replace it with `when`, an expression as in `when = 'json.temp > 30'`"),
     hint("route", "ordered", "replace it with `ordering = \"total\"`"),
     hint("route", "ordering", "write `ordering = \"per-key\"`, \"total\" or \"none\""),
+    hint("route", "window", EXPLAIN_WINDOW),
+    hint("route.report", "window", "rename it to `every`, for one summary of each period"),
     hint("route", "spool spill", "replace it with `overflow = \"spill\"`"),
     hint("route", "rate_limit", "write the rate as in `rate_limit = { per_second = 10 }`"),
     hint("route", "report",

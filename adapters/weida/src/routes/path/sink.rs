@@ -489,6 +489,12 @@ impl PathSink {
         }
         if readers.is_empty() && taken_by.is_empty() {
             let published = published?;
+            let is_discarded = resent.is_none() && !message.terms.on_unroutable.keeps_message();
+            if published == NO_SUBSCRIBER && is_discarded {
+                // The topic at the path can have a secret from a lookup table.
+                let unmatched = &self.route.stats().unmatched_topics;
+                unmatched.record(message.topic.as_str());
+            }
             if at_queue == Offer::NoSubscription
                 && published == NO_SUBSCRIBER
                 && let Some(queue) = &mut self.queue

@@ -19,7 +19,7 @@ const MAX_URGENT_COUNT: u64 = 5;
 const MAX_MESSAGE_BYTES: usize = 400;
 
 /// An alarm with its times and its effect on messages.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RaisedAlarm {
     /// The alarm with its latest message. The remedy is not kept across a restart.
     pub alarm: Alarm,

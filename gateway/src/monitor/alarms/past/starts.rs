@@ -15,7 +15,7 @@ pub(super) const MAX_STARTS: usize = 20;
 const MAX_BROKERS: usize = 5;
 
 /// A start of the gateway, or a takeover in a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StartInfo {
     /// The time of the start.
     pub at: String,

@@ -1,7 +1,9 @@
 //! The gateway's handle to a running listener.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use weida_engine::Component;
 use weida_engine::adapter::clients::ClientLoad;
@@ -84,6 +86,7 @@ impl Component for ListenerHandle {
             client_id: link.container_id.into(),
             principal: link.principal.into(),
             connected: link.is_attached,
+            absence: link.absence,
             load: ClientLoad {
                 filters: 1,
                 queued: usize::try_from(link.messages).unwrap_or(usize::MAX),
@@ -99,6 +102,13 @@ impl Component for ListenerHandle {
         let links = self.termini.iter().flat_map(|termini| termini.links());
         let found = links.filter(|link| link.number == number);
         found.map(|link| link.address.into()).collect()
+    }
+
+    fn delete_absent_sessions(&self, numbers: &HashSet<u64>, absence: Duration) -> usize {
+        let registries = self.termini.iter();
+        registries
+            .map(|termini| termini.delete_absent(numbers, absence))
+            .sum()
     }
 
     fn end_session(&self, number: u64, purge: bool) -> bool {
