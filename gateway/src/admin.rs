@@ -59,6 +59,7 @@ pub use self::openapi::description;
 pub(crate) use self::handlers::{
     bans::Disconnected,
     brokers::BrokerInfo,
+    dead_letter::DeadLetterView,
     dry_run::{TestMessage, TestResult},
     listeners::BoundView,
     paths::PathView,

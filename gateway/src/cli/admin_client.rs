@@ -252,7 +252,7 @@ impl AdminClient {
         filter: &str,
     ) -> Result<Vec<T>, Exit> {
         let mut items = Vec::new();
-        self.visit_pages(path, filter, |page: Vec<T>| items.extend(page))?;
+        self.for_each_page(path, filter, |page: Vec<T>| items.extend(page))?;
         Ok(items)
     }
 
@@ -262,18 +262,9 @@ impl AdminClient {
         Ok(terminal::out(json!({ "schema": 1, name: items })))
     }
 
-    pub(super) fn for_each_page(
-        &self,
-        path: &str,
-        filter: &str,
-        mut visit: impl FnMut(&[Value]),
-    ) -> Result<(), Exit> {
-        self.visit_pages(path, filter, |page: Vec<Value>| visit(&page))
-    }
-
     /// Like [`all_pages`](Self::all_pages), for a list that may not fit into memory. Only the page of
     /// an empty list is empty.
-    pub(super) fn visit_pages<T: DeserializeOwned>(
+    pub(super) fn for_each_page<T: DeserializeOwned>(
         &self,
         path: &str,
         filter: &str,
@@ -403,11 +394,6 @@ pub(super) fn report_problem(problem: &Problem) -> Exit {
         None | Some("") => escape(title),
         Some(detail) => escape(&format!("{title}: {detail}")),
     })
-}
-
-/// Returns a JSON string with escapes for the characters that a terminal would interpret.
-pub(super) fn sanitize(value: &Value) -> String {
-    escape(value.as_str().unwrap_or_default())
 }
 
 /// Returns an optional text of a response, with escapes for the characters that a terminal would

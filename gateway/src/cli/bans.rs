@@ -1,20 +1,16 @@
 //! `bans`: lists, adds and removes the bans of a running gateway.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use clap::{Args, Subcommand};
 use serde_json::json;
 use weida_net::percent_encode;
 
 use super::admin_client::{AdminArgs, AdminClient, escape_optional, principal};
 use super::http::Method;
+use super::screen::clock_time;
 use super::{Exit, GlobalArgs, terminal};
 use crate::monitor::BanInfo;
 
 const PATH: &str = "/api/v1/bans";
-
-/// The first second of the year 10000, which RFC 3339 cannot express.
-const END_OF_CALENDAR: u64 = 253_402_300_800;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -88,13 +84,9 @@ fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {
 }
 
 fn row(ban: &BanInfo) -> [String; 3] {
-    let until = ban.until.filter(|at| *at < END_OF_CALENDAR);
-    let until = until.map(|at| {
-        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(at)).to_string()
-    });
     [
         principal(&ban.clients, ban.site.as_ref()),
-        until.unwrap_or_default(),
+        ban.until.map(clock_time).unwrap_or_default(),
         escape_optional(ban.reason.as_ref()),
     ]
 }

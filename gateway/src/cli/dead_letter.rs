@@ -10,10 +10,11 @@ use serde_json::{Value, json};
 use weida_engine::message::untrusted::escape;
 use weida_net::percent_encode;
 
-use super::admin_client::{AdminClient, sanitize};
+use super::admin_client::AdminClient;
 use super::http::Method;
-use super::screen::{BOLD, Screen, merge_names};
+use super::screen::{BOLD, Screen, clock_time, merge_names};
 use super::{Exit, terminal};
+use crate::admin::DeadLetterView;
 
 /// How often a long command reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -155,43 +156,49 @@ fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<Exit, Exi
     let mut code = Exit::Success;
     let shows_progress = io::stderr().is_terminal() && !io::stdout().is_terminal();
     let mut listed = 0;
-    client.for_each_page("/api/v1/deadletters", &filter, |page| {
-        let printed = if as_json {
-            let items = Vec::from_iter(page.iter().map(Value::to_string)).join(",");
-            let before = std::mem::replace(&mut separator, ",");
-            terminal::out_bytes(format!("{before}{items}").as_bytes())
-        } else {
-            print_page(page)
-        };
-        code = code.max(printed);
-        let before = listed;
-        listed += page.len() as u64;
-        if shows_progress && listed / MANY > before / MANY {
-            terminal::note(format!("{listed} dead letters listed"));
-        }
-    })?;
+    client.for_each_page(
+        "/api/v1/deadletters",
+        &filter,
+        |page: Vec<DeadLetterView>| {
+            let printed = if as_json {
+                let items =
+                    Vec::from_iter(page.iter().map(|letter| json!(letter).to_string())).join(",");
+                let before = std::mem::replace(&mut separator, ",");
+                terminal::out_bytes(format!("{before}{items}").as_bytes())
+            } else {
+                print_page(&page)
+            };
+            code = code.max(printed);
+            let before = listed;
+            listed += page.len() as u64;
+            if shows_progress && listed / MANY > before / MANY {
+                terminal::note(format!("{listed} dead letters listed"));
+            }
+        },
+    )?;
     if as_json {
         code = code.max(terminal::out(end));
     }
     Ok(code)
 }
 
-fn print_page(dead_letters: &[Value]) -> Exit {
+fn print_page(dead_letters: &[DeadLetterView]) -> Exit {
     let rows = dead_letters.iter().map(|letter| {
         [
-            sanitize(&letter["id"]),
-            escape(letter["topic"].as_str().unwrap_or_default()),
-            letter["payload_bytes"].to_string(),
-            sanitize(&letter["cause"]),
-            letter["attempts"].to_string(),
+            escape(&letter.id),
+            escape(&letter.topic),
+            letter.payload_bytes.to_string(),
+            escape(&letter.cause),
+            letter.attempts.to_string(),
+            clock_time(letter.dead_at_ms / 1000),
         ]
     });
-    let header = ["ID", "TOPIC", "BYTES", "CAUSE", "ATTEMPTS"];
+    let header = ["ID", "TOPIC", "BYTES", "CAUSE", "ATTEMPTS", "DEAD SINCE"];
     let mut code = terminal::list("dead letters", header, rows);
     // Errors are long and mostly the same, so each is printed once.
     let errors = dead_letters
         .iter()
-        .map(|letter| (sanitize(&letter["id"]), sanitize(&letter["error"])));
+        .map(|letter| (escape(&letter.id), escape(&letter.error)));
     let screen = Screen::stdout();
     for (ids, error) in merge_names(errors) {
         let text = screen.paragraph(BOLD, "error", &format!("of {ids}: {error}"), 2);

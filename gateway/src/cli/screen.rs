@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anstyle::{AnsiColor, Style};
 use comfy_table::presets::NOTHING;
@@ -244,6 +245,17 @@ pub(super) fn short_duration(seconds: u64) -> String {
         7200..172_800 => format!("{}h", seconds / 3600),
         _ => format!("{}d", seconds / 86_400),
     }
+}
+
+/// Formats seconds since the Unix epoch in UTC. The result is empty beyond the year 9999, which
+/// RFC 3339 cannot express.
+pub(super) fn clock_time(seconds: u64) -> String {
+    const END_OF_CALENDAR: u64 = 253_402_300_800;
+
+    if seconds >= END_OF_CALENDAR {
+        return String::new();
+    }
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
 }
 
 /// Merges the entries that have the same value, and joins their names.

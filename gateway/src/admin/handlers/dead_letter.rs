@@ -25,30 +25,30 @@ use crate::route::tap::shown_header;
 use crate::storage::{DeadLetterQueue, StoredDeadLetter, Unindexed};
 
 /// A dead letter.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct DeadLetterView {
     /// ID in the form `ROUTE.NUMBER`.
-    id: String,
+    pub(crate) id: String,
     /// Route name.
     route: String,
     /// Why the message was dead-lettered: the `cause` label of `route_dead_lettered_total`.
-    cause: String,
+    pub(crate) cause: String,
     /// Error of the last delivery attempt.
-    error: String,
+    pub(crate) error: String,
     /// Number of delivery attempts.
-    attempts: u32,
+    pub(crate) attempts: u32,
     /// When the message was dead-lettered, in milliseconds since the Unix epoch.
-    dead_at_ms: u64,
+    pub(crate) dead_at_ms: u64,
     /// When the gateway received the message, in milliseconds since the Unix epoch.
     received_at_ms: u64,
     /// Topic, in weida syntax.
-    topic: String,
+    pub(crate) topic: String,
     /// Content type.
     content_type: Option<String>,
     /// Headers, in their original order.
     meta: Vec<[String; 2]>,
     /// Payload size in bytes.
-    payload_bytes: usize,
+    pub(crate) payload_bytes: usize,
     /// The payload, if requested and valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<String>,
