@@ -60,9 +60,13 @@ impl GatewayState {
             if totals.is_empty() {
                 continue;
             }
-            let served = self.messages_served(listener);
+            let sample = Sample {
+                totals,
+                served: self.messages_served(listener),
+                generation: self.reloads().generation(),
+            };
             let needs_clients = self.with_history(listener, |history| {
-                history.sample(&Sample { totals, served }, now);
+                history.sample(&sample, now);
                 history.needs_clients(now)
             });
             if needs_clients {

@@ -60,6 +60,8 @@ pub(super) struct Sample {
     pub(super) totals: Vec<(RefusedOp, RefusedCause, u64)>,
     /// A number that changes whenever the listener takes or delivers a message.
     pub(super) served: u64,
+    /// The generation of the configuration.
+    pub(super) generation: u64,
 }
 
 /// The refusals with one operation, cause and reason.
@@ -166,6 +168,7 @@ pub(super) struct RefusalHistory {
     /// The refusals that were recorded before the last sample, but not yet counted.
     uncounted: HashMap<(RefusedOp, RefusedCause), u64>,
     served: Option<u64>,
+    generation: u64,
     streak: Option<Streak>,
     /// When each client was last refused a message or subscription, by the hash of its [`Mark`].
     marks: HashMap<u64, Instant>,
@@ -272,8 +275,14 @@ impl RefusalHistory {
         }
         let previous = self.served.replace(sample.served);
         let has_served = previous.is_some_and(|served| served != sample.served);
+        // A reload may have allowed what was denied. That does not show while the clients are idle,
+        // whereas a client whose login works now appears among the sessions.
+        let is_reloaded =
+            std::mem::replace(&mut self.generation, sample.generation) != sample.generation;
+        let is_denial = |history: &CauseHistory| history.op != RefusedOp::Connect;
+        let may_be_allowed = is_reloaded && self.commonest_cause().is_some_and(is_denial);
         self.streak
-            .take_if(|streak| has_served || streak.has_ended(now));
+            .take_if(|streak| has_served || may_be_allowed || streak.has_ended(now));
         if let Some(retry_within) = retry_within {
             if let Some(streak) = &mut self.streak {
                 streak.extend(now);
@@ -322,15 +331,21 @@ impl RefusalHistory {
         }
     }
 
+    /// Returns the commonest cause in the last minute of the streak.
+    fn commonest_cause(&self) -> Option<&CauseHistory> {
+        let end = self.streak.as_ref()?.last;
+        let causes = self.causes.iter();
+        causes.max_by_key(|history| history.count_within(MINUTE, end))
+    }
+
     /// Describes the commonest cause, if the listener refuses everyone.
     pub(super) fn lockout(&self, now: Instant) -> Option<Reason> {
         let streak = self.streak.as_ref()?;
         if !(streak.is_confirmed && streak.is_long(now)) {
             return None;
         }
-        let count = |history: &CauseHistory| history.count_within(MINUTE, streak.last);
-        let commonest = self.causes.iter().max_by_key(|history| count(history))?;
-        let cause = commonest.describe(count(commonest));
+        let commonest = self.commonest_cause()?;
+        let cause = commonest.describe(commonest.count_within(MINUTE, streak.last));
         let describe = |_: &str| format!("every client is refused; within a minute, {cause}");
         Some(commonest.reason.map_text(describe))
     }

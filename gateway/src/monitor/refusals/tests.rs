@@ -11,6 +11,7 @@ struct Listener {
     now: Instant,
     totals: HashMap<(RefusedOp, RefusedCause), u64>,
     served: u64,
+    generation: u64,
     clients: Vec<SessionInfo>,
 }
 
@@ -21,6 +22,7 @@ impl Listener {
             now: Instant::now(),
             totals: HashMap::new(),
             served: 0,
+            generation: 1,
             clients: Vec::new(),
         }
     }
@@ -52,8 +54,12 @@ impl Listener {
             act(self, second);
             let totals = self.totals.iter();
             let totals = totals.map(|(key, total)| (key.0, key.1, *total)).collect();
-            let served = self.served;
-            self.history.sample(&Sample { totals, served }, self.now);
+            let sample = Sample {
+                totals,
+                served: self.served,
+                generation: self.generation,
+            };
+            self.history.sample(&sample, self.now);
             if self.history.needs_clients(self.now) {
                 let clients = Vec::from_iter(&self.clients);
                 self.history.review_clients(&clients, self.now);
@@ -140,6 +146,24 @@ fn client_whose_messages_are_denied_does_not_count_as_working() {
         "{cause}"
     );
     assert!(cause.remedy().unwrap().contains("`publish`"));
+}
+
+#[test]
+fn reload_ends_the_alarm_about_denials_until_they_have_lasted_another_minute() {
+    let raised = |op, is_fixed: bool| {
+        let mut listener = Listener::new();
+        let refuse = |listener: &mut Listener, _| listener.count(op, RefusedCause::NotAuthorized);
+        assert_eq!(listener.run(70, refuse), Some((60, 69)));
+        listener.generation += 1;
+        listener.run(70, |listener, second| {
+            if !is_fixed {
+                refuse(listener, second);
+            }
+        })
+    };
+    assert_eq!(raised(RefusedOp::Publish, true), None);
+    assert_eq!(raised(RefusedOp::Publish, false), Some((60, 69)));
+    assert_eq!(raised(RefusedOp::Connect, false), Some((0, 69)));
 }
 
 #[test]
