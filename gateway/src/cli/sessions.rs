@@ -151,7 +151,7 @@ fn list(client: &AdminClient, arguments: &ListArgs) -> Result<Exit, Exit> {
     }
     // The gateway's own order would change between pages.
     if let Some(order) = arguments.sort {
-        sessions.sort_by_key(|session| order.key(session));
+        sessions.sort_by(|left, right| order.key(left).cmp(&order.key(right)));
     }
     Ok(if arguments.is_json() {
         terminal::out(json!({ "schema": 1, "sessions": sessions }))

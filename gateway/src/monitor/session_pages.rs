@@ -18,23 +18,36 @@ use super::sessions::SessionInfo;
 /// How long a snapshot serves further pages.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
-/// What sessions are sorted by, the most first.
+/// What sessions are sorted by: a number with the most first, or a name.
 #[derive(Debug, Clone, Copy, Deserialize, ToSchema, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum SessionOrder {
     Messages,
     Bytes,
     Absence,
+    #[value(skip)]
+    Queued,
+    #[value(skip)]
+    Client,
+    #[value(skip)]
+    Principal,
 }
+
+/// A number and a name, of which each order uses one.
+pub(crate) type SortKey<'a> = (Reverse<Option<u64>>, &'a str);
 
 impl SessionOrder {
     /// Returns the key by which sessions are sorted.
-    pub(crate) const fn key(self, session: &SessionInfo) -> Reverse<Option<u64>> {
-        Reverse(match self {
-            Self::Messages => Some(session.sent_messages),
-            Self::Bytes => Some(session.sent_bytes),
-            Self::Absence => session.absent_seconds,
-        })
+    pub(crate) fn key(self, session: &SessionInfo) -> SortKey<'_> {
+        let (amount, name) = match self {
+            Self::Messages => (Some(session.sent_messages), ""),
+            Self::Bytes => (Some(session.sent_bytes), ""),
+            Self::Absence => (session.absent_seconds, ""),
+            Self::Queued => (Some(session.queued), ""),
+            Self::Client => (None, session.unproved_id.as_str()),
+            Self::Principal => (None, session.site.as_deref().unwrap_or(&session.principal)),
+        };
+        (Reverse(amount), name)
     }
 }
 
@@ -62,7 +75,7 @@ impl fmt::Display for Cursor {
 }
 
 /// Returns a key that differs for all sessions.
-fn rank(session: &SessionInfo, order: Option<SessionOrder>) -> impl Ord + use<> {
+fn rank(session: &SessionInfo, order: Option<SessionOrder>) -> (Option<SortKey<'_>>, u64) {
     (order.map(|order| order.key(session)), session.number)
 }
 
@@ -71,8 +84,8 @@ fn rank(session: &SessionInfo, order: Option<SessionOrder>) -> impl Ord + use<> 
 pub(crate) struct SessionSnapshot {
     taken_at: Instant,
     sessions: Vec<SessionInfo>,
-    /// The indexes of the sessions, in the order of numbers, messages, bytes and absence.
-    orders: [OnceLock<Vec<usize>>; 4],
+    /// The indexes of the sessions, by number and in each [`SessionOrder`].
+    orders: [OnceLock<Vec<usize>>; 7],
 }
 
 impl SessionSnapshot {

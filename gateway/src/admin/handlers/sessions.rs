@@ -26,13 +26,14 @@ pub(crate) struct SessionQuery {
     listener: Option<String>,
     /// Returns only sessions with this client ID.
     unproved_id: Option<String>,
-    /// Returns only sessions whose client ID, principal, site, listener or address contains this
-    /// text, ignoring case.
+    /// Returns only sessions that have each word of this text, ignoring case, in their client ID,
+    /// principal, site, listener, protocol, address or state (`connected` or `offline`).
     search: Option<String>,
     /// Returns only sessions whose client has been absent for at least this time, such as `30d`.
     absent: Option<String>,
-    /// Returns first the sessions that have sent the most `messages` or `bytes`, or have the longest
-    /// `absence`. The order can change between two pages. By default, sessions are ordered by number.
+    /// Returns first the sessions that have sent the most `messages` or `bytes`, or have the most
+    /// `queued` or the longest `absence`, or sorts by `client` ID or `principal`. The order can change
+    /// between two pages. By default, sessions are ordered by number.
     #[param(inline)]
     sort: Option<SessionOrder>,
 }
@@ -40,23 +41,31 @@ pub(crate) struct SessionQuery {
 impl SessionQuery {
     /// Returns a function that tells whether a session passes the filters.
     fn filter(&self) -> impl Fn(&SessionInfo) -> bool {
-        let search = self.search.as_deref().map(str::to_lowercase);
+        let words = self.search.iter().flat_map(|text| text.split_whitespace());
+        let words = Vec::from_iter(words.map(str::to_lowercase));
         let matches = |filter: &Option<String>, value: Option<&String>| {
             filter.is_none() || filter.as_ref() == value
         };
         move |session| {
-            let fields = [&session.unproved_id, &session.principal].into_iter();
-            let mut fields = fields
-                .chain(&session.site)
-                .chain(&session.listener)
-                .chain(&session.address);
-            let is_found = |text: &String| fields.any(|field| field.to_lowercase().contains(text));
             matches(&self.principal, Some(&session.principal))
                 && matches(&self.unproved_id, Some(&session.unproved_id))
                 && matches(&self.listener, session.listener.as_ref())
-                && search.as_ref().is_none_or(is_found)
+                && words.iter().all(|word| has_word(session, word))
         }
     }
+}
+
+/// Returns whether one of a session's texts contains `word`, which is in lower case.
+fn has_word(session: &SessionInfo, word: &str) -> bool {
+    let state = if session.connected {
+        "connected"
+    } else {
+        "offline"
+    };
+    let always = [&session.unproved_id, &session.principal, &session.protocol];
+    let optional = [&session.site, &session.listener, &session.address];
+    let mut texts = always.into_iter().chain(optional.into_iter().flatten());
+    state.contains(word) || texts.any(|text| text.to_lowercase().contains(word))
 }
 
 /// Lists client sessions, including those of disconnected clients. The pages after the first can be
