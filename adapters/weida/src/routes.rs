@@ -47,7 +47,7 @@ use crate::config::{
 use crate::listener::Listener;
 use crate::peer_path;
 use crate::runtime::RuntimeContext;
-use crate::sites::Sites;
+use crate::sites::{SiteMessages, Sites};
 
 /// The weida sources and sinks that the next configuration adds or replaces.
 #[derive(Default)]
@@ -239,9 +239,9 @@ impl ActiveRoutes {
         self.remotes.hubs()
     }
 
-    /// Returns the number of messages that wait for each site, in its queues or in routes.
-    pub(crate) fn backlogs(&self) -> HashMap<Fingerprint, u64> {
-        self.queues.backlogs()
+    /// Returns the waiting and the lost messages of each site.
+    pub(crate) fn site_messages(&self) -> HashMap<Fingerprint, SiteMessages> {
+        self.queues.site_messages()
     }
 
     /// Lets the queues of stalled sites give way.

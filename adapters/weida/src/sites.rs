@@ -8,7 +8,7 @@ mod metrics;
 mod unknown;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,15 +18,17 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida::{ConnectionId, Fingerprint, RawConnection, codes};
 use weida_engine::access::acl::AclRule;
+use weida_engine::access::auth::{ClientInfo, Identity, Security};
 use weida_engine::adapter::{DeniedPeer, Incident, IncidentKind, SiteHealth, SiteInfo, UnknownKey};
 use weida_engine::config::{LinkSettings, NamedPeer};
 use weida_engine::message::reserved::PEER_NAME_HEADER;
 use weida_engine::metrics::{MetricsScope, RefusedOp};
 use weida_engine::store::{RowEncoding, SingleRow, Table};
-use weida_engine::{Envelope, Store};
+use weida_engine::{Envelope, Principal, Store};
 
 use self::metrics::SiteMetrics;
 use self::unknown::UnknownKeys;
@@ -50,9 +52,15 @@ const DENIAL_LIFETIME: Duration = Duration::from_mins(2);
 const KEY: Bytes = Table::Gateway.fixed(b"!sites");
 const ENCODING: RowEncoding = RowEncoding::Record(3);
 
-/// The least time between two writes to the store, and the most while a site is online.
+/// The least time between two writes to the store, and the most while a site is online. After a
+/// crash, the time at which a site was last seen can be too early by the latter.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_SAVE_INTERVAL: Duration = Duration::from_hours(1);
+const MAX_SAVE_INTERVAL: Duration = Duration::from_mins(1);
+/// One row holds all sites, so that time grows by as much for each further batch of this size.
+const SITES_PER_INTERVAL: usize = 1000;
+
+/// How long a stop waits for its write.
+const LAST_SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The sites of a gateway. It is a [shared value](weida_engine::ComponentContext::shared).
 #[derive(Default)]
@@ -95,9 +103,20 @@ impl Presence {
     }
 }
 
+/// The messages that this gateway has for one key.
+#[derive(Default)]
+pub(crate) struct SiteMessages {
+    /// Those in its queues, and those that wait in routes because a queue is full.
+    pub(crate) waiting: u64,
+    /// Those that its queues have lost since the start.
+    pub(crate) lost: u64,
+}
+
 struct Site {
     /// The key with which it has last connected.
     used_key: Fingerprint,
+    /// The address from which it has last connected in this run.
+    address: Option<IpAddr>,
     health: Option<Arc<SiteHealth>>,
     unhealthy_since: Option<Instant>,
     last_seen: Option<SystemTime>,
@@ -172,6 +191,7 @@ impl Sites {
             let key = self.first_key(key);
             state.sites.entry(key).or_insert_with(|| Site {
                 used_key: key,
+                address: None,
                 health: None,
                 unhealthy_since: None,
                 last_seen: None,
@@ -383,11 +403,11 @@ impl Sites {
             .map_or_else(|| key.to_string(), |peer| peer.name.to_string())
     }
 
-    /// Updates the sites and their metrics, and describes them. `queued` has the messages that wait
-    /// for each key. Call this every second.
+    /// Updates the sites and their metrics, and describes them. Call this every second.
     pub(crate) fn sample(
         &self,
-        queued: &HashMap<Fingerprint, u64>,
+        messages: &HashMap<Fingerprint, SiteMessages>,
+        security: &Security,
         metrics: &MetricsScope,
     ) -> Vec<SiteInfo> {
         let peers = self.peers.load();
@@ -411,6 +431,7 @@ impl Sites {
             site.used_key = used_key;
             let other_key = peer.and_then(|peer| peer.keys().find(|key| *key != used_key));
             let keys = other_key.iter().chain([&used_key]);
+            let messages = keys.filter_map(|key| messages.get(key));
             let info = SiteInfo {
                 name: self.name(key),
                 key: used_key.to_string(),
@@ -418,9 +439,11 @@ impl Sites {
                 groups: peer.map(|peer| peer.groups.clone()).unwrap_or_default(),
                 online: connection.is_some(),
                 gone,
+                banned: connection.is_none() && site.is_banned(security),
                 last_seen_seconds: site
                     .last_seen
                     .map(|at| at.elapsed().unwrap_or_default().as_secs()),
+                last_seen_at: site.last_seen_at(),
                 transport: connection.map(|connection| transport(connection).to_owned()),
                 rtt_seconds: connection
                     .and_then(RawConnection::stats)
@@ -428,7 +451,8 @@ impl Sites {
                 bytes_sent: site.bytes_sent,
                 bytes_received: site.bytes_received,
                 site_backlog: site.backlog,
-                hub_backlog: keys.filter_map(|key| queued.get(key)).sum(),
+                hub_backlog: messages.clone().map(|messages| messages.waiting).sum(),
+                hub_lost: messages.map(|messages| messages.lost).sum(),
                 health: site.health.as_deref().cloned(),
                 unhealthy: site
                     .unhealthy_since
@@ -447,24 +471,37 @@ impl Sites {
         infos
     }
 
-    /// Reads when the sites were last seen, and then keeps that up to date. Never returns.
-    pub(crate) async fn keep_in(&self, store: &dyn Store) {
+    /// Reads when the sites were last seen, and then keeps that up to date until `stop`.
+    pub(crate) async fn keep_in(&self, store: &dyn Store, stop: &CancellationToken) {
         let row = SingleRow::new("sites", KEY, ENCODING);
+        let Some(saved) = stop.run_until_cancelled(row.load_or_default(store)).await else {
+            return;
+        };
         // A row that cannot be read is ignored, because the sites connect again.
-        let mut saved = row.load_or_default(store).await.unwrap_or_default();
+        let mut saved = saved.unwrap_or_default();
         self.restore(&saved);
         self.changed.send_replace(());
         let mut changes = self.changes();
-        loop {
-            let current = self.to_saved();
-            if current != saved {
-                match row.save(store, || &current).await {
-                    Ok(()) => saved = current,
-                    Err(_) => changes.mark_changed(),
+        let save_changes = async {
+            loop {
+                let current = self.to_saved();
+                if current != saved {
+                    match row.save(store, || &current).await {
+                        Ok(()) => saved = current,
+                        Err(_) => changes.mark_changed(),
+                    }
+                    sleep(MIN_SAVE_INTERVAL).await;
                 }
-                sleep(MIN_SAVE_INTERVAL).await;
+                let batches = saved.len().div_ceil(SITES_PER_INTERVAL).clamp(1, 60);
+                let interval = MAX_SAVE_INTERVAL * u32::try_from(batches).unwrap_or(1);
+                let _: Result<_, _> = timeout(interval, changes.changed()).await;
             }
-            let _: Result<_, _> = timeout(MAX_SAVE_INTERVAL, changes.changed()).await;
+        };
+        let _: Option<()> = stop.run_until_cancelled(save_changes).await;
+        let last = self.to_saved();
+        if last != saved {
+            // After a failure, the next start has the times of the previous write.
+            let _: Result<_, _> = timeout(LAST_SAVE_TIMEOUT, row.save(store, || &last)).await;
         }
     }
 
@@ -520,10 +557,24 @@ impl Site {
         true
     }
 
+    fn is_banned(&self, security: &Security) -> bool {
+        let identity = Identity::new(Principal::key("peer", &self.used_key.to_string()));
+        let client = ClientInfo {
+            address: self.address,
+            ..ClientInfo::default()
+        };
+        security.is_banned(Some(&identity), client)
+    }
+
+    /// Returns the time of the last packet, in seconds since 1970.
+    fn last_seen_at(&self) -> Option<u64> {
+        Some(self.last_seen?.duration_since(UNIX_EPOCH).ok()?.as_secs())
+    }
+
     fn to_saved(&self, name: String) -> Option<SavedSite> {
         Some(SavedSite {
             name,
-            last_seen: self.last_seen?.duration_since(UNIX_EPOCH).ok()?.as_secs(),
+            last_seen: self.last_seen_at()?,
             keep_alive_seconds: self.keep_alive.as_secs(),
             is_gone: self.is_present == Some(false),
         })
@@ -576,6 +627,7 @@ impl State {
                     site.gone_at = site.gone_at.max(now + RECONNECT_TIME);
                 }
                 site.keep_alive = link.keep_alive;
+                site.address = link.address.map(|address| address.ip());
                 if is_open && online.get(&key).is_none_or(|other| other.id() < *id) {
                     online.insert(key, connection.clone());
                 }
@@ -612,11 +664,18 @@ mod tests {
     }
 
     async fn save(sites: &Sites, store: &MemoryStore) {
-        let _: Result<(), _> = timeout(Duration::from_secs(1), sites.keep_in(store)).await;
+        let stop = CancellationToken::new();
+        let _: Result<(), _> = timeout(Duration::from_secs(1), sites.keep_in(store, &stop)).await;
+    }
+
+    fn describe(sites: &Sites) -> SiteInfo {
+        let metrics = MetricsScope::default();
+        let mut infos = sites.sample(&HashMap::new(), &Security::default(), &metrics);
+        infos.remove(0)
     }
 
     fn is_gone(sites: &Sites) -> bool {
-        sites.sample(&HashMap::new(), &MetricsScope::default())[0].gone
+        describe(sites).gone
     }
 
     #[tokio::test(start_paused = true)]
@@ -639,6 +698,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn last_seen_is_saved_every_minute_and_at_a_stop() {
+        let store = MemoryStore::new(64, 1 << 16);
+        let sites = start(&store, |_| {}).await;
+        let see = |seconds| {
+            let mut state = sites.state.lock();
+            let site = state.sites.values_mut().next().unwrap();
+            site.last_seen = Some(UNIX_EPOCH + Duration::from_secs(seconds));
+        };
+        let restored = async || describe(&start(&store, |_| {}).await).last_seen_at;
+        let stop = CancellationToken::new();
+        let run = async {
+            sleep(Duration::from_secs(1)).await;
+            see(100);
+            sleep(Duration::from_mins(1)).await;
+            assert_eq!(restored().await, Some(100));
+            see(200);
+            stop.cancel();
+        };
+        tokio::join!(sites.keep_in(&store, &stop), run);
+        assert_eq!(restored().await, Some(200));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn site_that_was_removed_between_two_runs_does_not_stay_online() {
         let store = MemoryStore::new(64, 1 << 16);
         start(&store, |site| site.last_seen = Some(SystemTime::now())).await;
@@ -656,7 +738,7 @@ mod tests {
             site.update_health(Some(Arc::default()), false, Instant::now());
         })
         .await;
-        let is_unhealthy = || sites.sample(&HashMap::new(), &MetricsScope::default())[0].unhealthy;
+        let is_unhealthy = || describe(&sites).unhealthy;
         assert!(!is_unhealthy());
         sleep(UNHEALTHY_AFTER).await;
         assert!(is_unhealthy());

@@ -5,6 +5,7 @@ mod losses;
 pub(super) mod past;
 mod readers;
 mod routes;
+mod sites;
 mod subscriptions;
 mod table;
 mod timers;
@@ -20,7 +21,7 @@ use utoipa::ToSchema;
 use weida_engine::Reason;
 use weida_engine::adapter::pressure::PressureLevel;
 use weida_engine::adapter::status::NOT_CONNECTED;
-use weida_engine::adapter::{Incident, QueueKind, SiteInfo};
+use weida_engine::adapter::{Incident, QueueKind};
 use weida_engine::config::Secret;
 use weida_engine::metrics::{RefusedCause, STORE_ERRORS};
 use weida_login::Credentials;
@@ -28,6 +29,7 @@ use weida_login::Credentials;
 use self::losses::RecentLosses;
 use self::past::{Raise, timestamp};
 use self::routes::SlowestClients;
+use self::sites::Absences;
 pub use self::table::{AlarmCode, Severity};
 pub(super) use self::timers::has_elapsed;
 use self::timers::{Delays, EventCounts, capped, is_recent};
@@ -53,6 +55,8 @@ const EXPIRY_STAGES: [(u32, &str); 4] = [
 
 /// The subject of alarms whose own is not shown.
 pub(super) const OTHER_SUBJECTS: &str = "(others)";
+/// The subject of an alarm that many sites share.
+const MANY_SITES: &str = "sites";
 /// The subjects that are the same words in every gateway.
 const FIXED_SUBJECTS: [&str; 10] = [
     "admin",
@@ -62,7 +66,7 @@ const FIXED_SUBJECTS: [&str; 10] = [
     "configuration",
     "identity",
     "process",
-    "sites",
+    MANY_SITES,
     "store",
     "telemetry.audit",
 ];
@@ -106,6 +110,7 @@ pub(super) struct Alarms {
     counts: EventCounts,
     delays: Delays,
     losses: RecentLosses,
+    absences: Absences,
     slowest: SlowestClients,
 }
 
@@ -114,6 +119,9 @@ impl Alarms {
     pub(super) fn evaluate(&mut self, state: &GatewayState, losses: &[Loss], now: Instant) {
         let mut current = process_alarms(state, now);
         current.extend(topology_alarms(state, now));
+        let links = state.peers().links();
+        current.extend(sites::alarms(&links.sites));
+        self.absences.record(&links.sites, state.past());
         current.extend(pause_alarms(state, now));
         current.extend(state.sample_fill_levels(now));
         current.extend(state.sample_refusals(now));
@@ -209,6 +217,7 @@ impl Alarms {
                     past.clear(old.code, &old.subject, timestamp());
                     announce(state, new);
                 }
+                Some(_) if !follows_alarm(new) => {}
                 Some(_) => past.update(new, || state.impact(new, 1)),
                 None => announce(state, new),
             }
@@ -224,9 +233,11 @@ impl Alarms {
                 state
                     .events()
                     .push("alarm", json!({ "alarm": old, "active": false }));
-                // Messages can expire in the second in which an outage ends.
-                past.update(old, || state.impact(old, 1));
-                past.clear(old.code, &old.subject, timestamp());
+                if follows_alarm(old) {
+                    // Messages can expire in the second in which an outage ends.
+                    past.update(old, || state.impact(old, 1));
+                    past.clear(old.code, &old.subject, timestamp());
+                }
             }
         }
         self.active = current;
@@ -271,6 +282,9 @@ fn announce(state: &GatewayState, new: &Alarm) {
     state
         .events()
         .push("alarm", json!({ "alarm": new, "active": true }));
+    if !follows_alarm(new) {
+        return;
+    }
     let delay = match new.code {
         AlarmCode::BrokerDown | AlarmCode::MessagesWaiting => ALARM_DELAY,
         code => code.kind().delay,
@@ -283,6 +297,11 @@ fn announce(state: &GatewayState, new: &Alarm) {
         impact: state.impact(new, delay + 1),
         caused_by: state.outage_behind(new, since),
     });
+}
+
+/// Returns whether the history's entry begins and ends with an alarm. [`Absences`] keeps the others.
+fn follows_alarm(alarm: &Alarm) -> bool {
+    alarm.code != AlarmCode::SiteOffline
 }
 
 /// Returns the first alarm of each code and subject.
@@ -489,7 +508,6 @@ fn topology_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
     for queue in state.queues().all() {
         current.extend(subscriptions::abandoned(&queue.describe()));
     }
-    current.extend(site_alarms(&state.peers().links().sites));
     for (name, message) in state.orphans() {
         current.push(alarm(AlarmCode::SpoolOrphaned, &name, message));
     }
@@ -510,50 +528,6 @@ fn pause_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
         }
     }
     alarms
-}
-
-/// Returns the alarms of the sites that are gone or unhealthy.
-fn site_alarms(sites: &[SiteInfo]) -> Vec<Alarm> {
-    let mut offline = Vec::new();
-    let mut unhealthy = Vec::new();
-    for site in sites {
-        if site.gone {
-            offline.push(alarm(
-                AlarmCode::SiteOffline,
-                &site.name,
-                "the site is offline".to_owned(),
-            ));
-        } else if site.unhealthy {
-            let worst = site
-                .health
-                .as_ref()
-                .and_then(|health| health.alarms.first());
-            let message = match worst {
-                Some(worst) => format!(
-                    "the site reports {} for {}: {}",
-                    worst.code, worst.subject, worst.message
-                ),
-                None => "the site reports that it is unhealthy".to_owned(),
-            };
-            unhealthy.push(alarm(AlarmCode::SiteUnhealthy, &site.name, message));
-        }
-    }
-    let mut alarms = merge_sites(offline, "offline", sites.len());
-    alarms.extend(merge_sites(unhealthy, "unhealthy", sites.len()));
-    alarms
-}
-
-/// Replaces the alarms of many sites, which are in the same `state`, with one.
-fn merge_sites(alarms: Vec<Alarm>, state: &str, total: usize) -> Vec<Alarm> {
-    const MAX_NAMED: usize = 5;
-
-    let count = alarms.len();
-    if count <= MAX_NAMED {
-        return alarms;
-    }
-    let names = Vec::from_iter(alarms[..MAX_NAMED].iter().map(|alarm| &*alarm.subject)).join(", ");
-    let message = format!("{count} of {total} sites are {state}, among them {names}");
-    vec![alarm(alarms[0].code, "sites", message)]
 }
 
 /// Returns an alarm for each file from which a secret cannot be renewed.
@@ -667,21 +641,6 @@ mod tests {
 
     use super::*;
     use crate::monitor::active_config::ActiveConfig;
-
-    #[test]
-    fn unhealthy_sites_are_named_and_many_share_one_alarm() {
-        let sites = Vec::from_iter((0..7).map(|number| SiteInfo {
-            name: format!("s{number}"),
-            unhealthy: number > 0,
-            ..SiteInfo::default()
-        }));
-        for (count, subject) in [(2, "s1"), (7, "sites")] {
-            let alarms = site_alarms(&sites[..count]);
-            assert_eq!(alarms.len(), 1);
-            assert_eq!(alarms[0].code, AlarmCode::SiteUnhealthy);
-            assert_eq!(alarms[0].subject, subject);
-        }
-    }
 
     #[test]
     fn an_expiring_certificate_raises_an_alarm_at_each_stage() {

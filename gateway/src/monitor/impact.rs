@@ -1,5 +1,7 @@
 //! Finds the backlog and the losses that belong to an alarm.
 
+use std::collections::HashMap;
+
 use weida_engine::adapter::{OwnPath, QueueKind};
 
 use super::history::Impact;
@@ -35,6 +37,19 @@ impl GatewayState {
         selected.map(|queue| queue.messages).sum()
     }
 
+    /// Returns how many messages were lost in the queues of each route that fills some, by name.
+    pub(crate) fn queue_losses(&self) -> HashMap<String, u64> {
+        let all = self.queues().all();
+        let queues = all.iter().flat_map(|queue| queue.describe());
+        let mut by_route = HashMap::new();
+        for queue in queues.filter(|queue| queue.kind != QueueKind::Subscription) {
+            for route in queue.routes {
+                *by_route.entry(route).or_default() += queue.dropped + queue.expired;
+            }
+        }
+        by_route
+    }
+
     /// Returns the impact of an alarm in the last `samples` samples.
     pub(super) fn impact(&self, alarm: &Alarm, samples: u64) -> Impact {
         let subject = &*alarm.subject;
@@ -57,12 +72,7 @@ impl GatewayState {
                 impact.lost += own.lost;
             }
         }
-        if alarm.code == AlarmCode::SiteOffline {
-            let links = self.peers().links();
-            let sites = links.sites.iter().filter(|site| site.gone);
-            let sites = sites.filter(|site| subject == "sites" || site.name == subject);
-            impact.backlog += sites.map(|site| site.hub_backlog).sum::<u64>();
-        } else if subject.starts_with('/') {
+        if subject.starts_with('/') {
             impact.backlog += self.queued_messages(|path| path == subject);
         }
         impact

@@ -435,10 +435,15 @@ impl<C: Codec> QueueState<C> {
         }
     }
 
-    /// Removes the messages of a group that no consumer holds, and returns their number.
-    pub(crate) fn purge(&mut self, id: GroupId) -> usize {
+    pub(crate) const fn next_sequence(&self) -> u64 {
+        self.log.next_seq
+    }
+
+    /// Removes a group's messages below `end` that no consumer holds, and returns their number.
+    pub(crate) fn purge(&mut self, id: GroupId, end: u64) -> usize {
         let mut purged = 0;
         while let Some(group) = self.groups.get_mut(&id)
+            && group.oldest(&self.log).is_some_and(|seq| seq < end)
             && let Some(seq) = group.take_oldest(&self.log)
         {
             self.remove(id, seq);

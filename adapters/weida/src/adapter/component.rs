@@ -139,8 +139,10 @@ impl ComponentState {
     fn sample_links(&self) {
         let routes = &self.active.lock().routes;
         routes.divide_room();
+        let messages = routes.site_messages();
+        let security = &self.process.security;
         self.process.shared::<Peers>().set_links(Links {
-            sites: self.sites.sample(&routes.backlogs(), &self.site_metrics),
+            sites: self.sites.sample(&messages, security, &self.site_metrics),
             hubs: routes.hubs(),
             denied: self.sites.denials(),
             unknown: self.sites.unknown_keys(),
@@ -169,9 +171,7 @@ impl ComponentState {
         if let Some(store) = self.process.store.clone() {
             let sites = Arc::clone(&self.sites);
             let stop = self.context.stop_sources.clone();
-            tasks.spawn(async move {
-                stop.run_until_cancelled(sites.keep_in(&*store)).await;
-            });
+            tasks.spawn(async move { sites.keep_in(&*store, &stop).await });
         }
         let mut checks = interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -48,7 +48,7 @@ use crate::routes::handover;
 use crate::routes::headers::EnvelopeCodec;
 use crate::routes::route::WeidaRoute;
 use crate::runtime::RuntimeContext;
-use crate::sites::Sites;
+use crate::sites::{SiteMessages, Sites};
 use crate::wrong_reader::WrongReader;
 
 pub(super) type Queue = weida_broker::Queue<EnvelopeCodec>;
@@ -537,21 +537,26 @@ impl ActiveQueues {
         self.served.clear();
     }
 
-    /// Returns the number of messages that wait for each site. Call this every second.
-    pub(crate) fn backlogs(&self) -> HashMap<Fingerprint, u64> {
-        let mut backlogs = HashMap::new();
+    /// Returns the waiting and the lost messages of each site. Call this every second.
+    pub(crate) fn site_messages(&self) -> HashMap<Fingerprint, SiteMessages> {
+        let mut by_site = HashMap::<_, SiteMessages>::new();
         for ServedQueue { lease, .. } in &self.served {
             let waiting = lease.count_waiting();
             let site = lease.consumers.lock().site;
             if lease.queue.kind() == QueueKind::Subscriptions {
                 for subscription in lease.queue.subscriptions() {
-                    *backlogs.entry(subscription.owner).or_default() += subscription.stats.messages;
+                    let messages = by_site.entry(subscription.owner).or_default();
+                    messages.waiting += subscription.stats.messages;
+                    messages.lost += subscription.stats.dropped + subscription.expired;
                 }
             } else if let Some(site) = site {
-                *backlogs.entry(site).or_default() += lease.queue.stats().messages + waiting;
+                let stats = lease.queue.stats();
+                let messages = by_site.entry(site).or_default();
+                messages.waiting += stats.messages + waiting;
+                messages.lost += stats.dropped + lease.queue.counters().expired.load(Relaxed);
             }
         }
-        backlogs
+        by_site
     }
 
     /// Divides the store and the memory among the queues, and lets those of stalled sites give way.

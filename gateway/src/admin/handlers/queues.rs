@@ -23,6 +23,18 @@ pub(crate) struct PathQuery {
     path: String,
 }
 
+/// Selects the messages of a purge.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+// A misspelled `before` would select all messages.
+#[serde(deny_unknown_fields)]
+pub(crate) struct PurgeQuery {
+    /// The `path` from the list of queues.
+    path: String,
+    /// The `next_sequence` from that list. Messages that have arrived since then stay.
+    before: Option<u64>,
+}
+
 /// Lists the queues, and the durable subscriptions after the path that registers them.
 #[utoipa::path(get, path = "/api/v1/queues", tag = "queues", operation_id = "list_queues",
     params(Paging), responses((status = 200, body = Page<QueueInfo>)))]
@@ -43,14 +55,15 @@ pub(in crate::admin) async fn list(
 /// Permanently deletes the messages that wait in a queue or subscription. Those that a consumer has
 /// received and not acknowledged stay.
 #[utoipa::path(post, path = "/api/v1/queues:purge", tag = "queues", operation_id = "purge_queue",
-    params(PathQuery), responses((status = 200, body = Done), (status = 404)))]
+    params(PurgeQuery), responses((status = 200, body = Done), (status = 400), (status = 404)))]
 pub(in crate::admin) async fn purge(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
-    ApiQuery(PathQuery { path }): ApiQuery<PathQuery>,
+    ApiQuery(PurgeQuery { path, before }): ApiQuery<PurgeQuery>,
 ) -> Result<Json<Done>, Problem> {
     let queues = state.queues().all();
-    let messages = queues.iter().find_map(|queue| queue.purge(&path));
+    let before = before.unwrap_or(u64::MAX);
+    let messages = queues.iter().find_map(|queue| queue.purge(&path, before));
     let messages = messages.ok_or_else(|| Problem::unknown("queue", &path))?;
     Ok(record(&state, &caller, "purge", &path, messages))
 }

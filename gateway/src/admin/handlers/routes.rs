@@ -1,6 +1,6 @@
 //! Admin API handlers that show, pause, resume and test routes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
@@ -72,6 +72,9 @@ pub(crate) struct RouteView {
     pub(crate) dropped: BTreeMap<String, u64>,
     /// All messages that the route dropped, expired or evicted, by cause.
     pub(crate) lost: BTreeMap<String, u64>,
+    /// Messages that expired or were dropped in the weida queues that the route fills, after they
+    /// had counted as `delivered`. The routes that fill one queue each show all its losses.
+    pub(crate) lost_in_queues: u64,
     /// Messages dead-lettered.
     pub(crate) dead_lettered: u64,
     /// Dead letters currently stored.
@@ -127,7 +130,9 @@ impl RouteView {
         let running = state.routes();
         let config = state.config();
         let disabled = config.iter().flat_map(|config| &config.disabled_routes);
-        let running = running.iter().map(|route| Self::new(state, route, now));
+        let queue_losses = state.queue_losses();
+        let describe = |route: &Arc<RouteHandle>| Self::describe(state, route, &queue_losses, now);
+        let running = running.iter().map(describe);
         running
             .chain(disabled.map(|config| Self::disabled(state, config)))
             .collect()
@@ -164,6 +169,15 @@ impl RouteView {
     }
 
     fn new(state: &GatewayState, route: &RouteHandle, now: Instant) -> Self {
+        Self::describe(state, route, &state.queue_losses(), now)
+    }
+
+    fn describe(
+        state: &GatewayState,
+        route: &RouteHandle,
+        queue_losses: &HashMap<String, u64>,
+        now: Instant,
+    ) -> Self {
         let counters = route.engine().counters();
         let stats = route.stats();
         let status = route.status(now);
@@ -205,6 +219,9 @@ impl RouteView {
             lost: lost
                 .map(|(cause, count)| (cause.as_str().to_owned(), count))
                 .collect(),
+            lost_in_queues: queue_losses
+                .get(route.name().as_str())
+                .map_or(0, |lost| *lost),
             dead_lettered: counters.dead_lettered.total(),
             dead_letters: dead_letters.map_or(0, |dead_letters| dead_letters.size().0),
             failed_replays: dead_letters.map_or(0, |queue| queue.failed_replays()),

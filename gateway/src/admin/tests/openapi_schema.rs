@@ -168,12 +168,12 @@ impl QueueControl for EmptyQueue {
         vec![QueueInfo::default()]
     }
 
-    fn purge(&self, path: &str) -> Option<usize> {
+    fn purge(&self, path: &str, _before: u64) -> Option<usize> {
         (path == "/jobs").then_some(0)
     }
 
     fn delete(&self, path: &str) -> Option<usize> {
-        self.purge(path)
+        self.purge(path, u64::MAX)
     }
 }
 

@@ -46,6 +46,19 @@ async fn queue_confirms_refuses_when_full_and_survives_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn purge_keeps_the_messages_that_arrived_after_the_list() {
+    let hub = Hub::run(JOBS);
+    let producer = hub.producer("/jobs").await;
+    producer.send(b"listed").await.unwrap();
+    let before = &hub.queue(0)["next_sequence"];
+    producer.send(b"later").await.unwrap();
+    let purge = format!("queues:purge?path=/jobs&before={before}");
+    assert_eq!(hub.gateway.request("POST", &purge)["messages"], 1);
+    let consumer = hub.consumer("/jobs").await;
+    expect(&consumer, "later").await.ack().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn closed_consumer_returns_its_messages_to_the_others() {
     let hub = Hub::run(JOBS);
     let producer = hub.producer("/jobs").await;

@@ -168,6 +168,18 @@ impl<C: Codec> Queue<C> {
     /// Deletes the messages that no consumer holds, and returns their number. `path` is that of the
     /// queue or of one subscription. Returns `None` for any other path.
     pub fn purge(&self, path: &str) -> Option<usize> {
+        self.purge_before(path, u64::MAX)
+    }
+
+    /// Returns the sequence number that the next message gets.
+    #[must_use]
+    pub fn next_sequence(&self) -> u64 {
+        self.state.lock().next_sequence()
+    }
+
+    /// Like [`purge`](Self::purge), but keeps the messages that have arrived since
+    /// [`next_sequence`](Self::next_sequence) returned `sequence`.
+    pub fn purge_before(&self, path: &str, sequence: u64) -> Option<usize> {
         let ids = if path == &*self.path {
             self.state.lock().group_ids()
         } else {
@@ -176,7 +188,7 @@ impl<C: Codec> Queue<C> {
         if !self.is_loaded() {
             return Some(0);
         }
-        let purge = |id| self.update(|state, _| state.purge(id));
+        let purge = |id| self.update(|state, _| state.purge(id, sequence));
         Some(ids.into_iter().map(purge).sum())
     }
 

@@ -333,6 +333,11 @@ impl<C: Codec> QueueState<C> {
                 {
                     group.missed -= count;
                 }
+                if matches!(verdict, Verdict::Rejected | Verdict::Skipped)
+                    && self.log.has_expired(seq, now)
+                {
+                    group.expired += 1;
+                }
                 group.missed += u64::from(verdict == Verdict::Damaged && group.owner.is_some());
                 group.dropped += u64::from(verdict == Verdict::Damaged);
                 self.dropped += u64::from(verdict == Verdict::Damaged);

@@ -55,6 +55,7 @@ pub(super) struct Group {
     /// Otherwise attaching does not count as activity.
     pub(super) has_progressed: bool,
     pub(super) dropped: u64,
+    pub(super) expired: u64,
     pub(super) overflowed: u64,
     /// The number of missed messages that the consumer has not confirmed knowing of.
     pub(super) missed: u64,
@@ -130,6 +131,7 @@ impl Group {
             active_at: now,
             has_progressed: true,
             dropped: 0,
+            expired: 0,
             overflowed: 0,
             missed: 0,
             missed_notice: None,
@@ -217,6 +219,11 @@ impl Group {
         let next = next.map(|(seq, _)| *seq);
         self.cursor = next.unwrap_or_else(|| self.cursor.max(log.committed));
         next
+    }
+
+    /// Returns the message that [`take_oldest`](Self::take_oldest) would take.
+    pub(super) fn oldest(&mut self, log: &Log<impl Codec>) -> Option<u64> {
+        self.ready.first().copied().or_else(|| self.seek(log))
     }
 
     /// Takes the oldest committed message that no consumer holds.

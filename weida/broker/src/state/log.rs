@@ -92,6 +92,11 @@ impl<C: Codec> Log<C> {
             .filter_map(|seq| Some((seq, self.row(seq)?)))
     }
 
+    pub(super) fn has_expired(&self, seq: u64, now: Instant) -> bool {
+        let expires_at = self.row(seq).and_then(|row| row.expires_at);
+        expires_at.is_some_and(|at| at <= now)
+    }
+
     /// Describes a stored message, which has no holder yet.
     pub(super) fn stored_row(&self, entry: &IndexEntry) -> Row {
         Row {

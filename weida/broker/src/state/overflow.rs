@@ -256,6 +256,7 @@ impl<C: Codec> QueueState<C> {
             for id in ids {
                 if let Some(group) = self.groups.get_mut(id) {
                     group.ready.remove(seq);
+                    group.expired += 1;
                 }
                 self.remove(*id, *seq);
             }

@@ -45,6 +45,8 @@ pub struct SubscriptionInfo {
     /// The time until it is deleted, if it has no consumer and the queue has an
     /// [`expiry`](crate::QueueLimits::expiry).
     pub expires_in: Option<Duration>,
+    /// The messages that expired before its consumer had processed them, since the queue started.
+    pub expired: u64,
     /// Its statistics.
     pub stats: QueueStats,
 }
@@ -336,6 +338,7 @@ impl<C: Codec> QueueState<C> {
             filter: group.filters.last().map(|(_, filter)| filter.clone()),
             absent_for,
             expires_in,
+            expired: group.expired,
             stats: QueueStats {
                 messages: group.messages,
                 bytes: group.bytes,

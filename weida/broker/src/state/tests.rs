@@ -522,7 +522,7 @@ fn empty_log_continues_after_the_stored_positions() {
     let mut queue = Fixture::new(true);
     let group = queue.register(1, "site", "");
     queue.send("a", 3);
-    assert_eq!(queue.state.purge(group), 3);
+    assert_eq!(queue.state.purge(group, u64::MAX), 3);
     let mut queue = queue.restart(0..0);
     queue.send("a", 1);
     let consumer = queue.attach(group, 1, "", 9);
@@ -603,13 +603,16 @@ fn senders_wait_while_a_full_subscription_cannot_dead_letter() {
     let [_absent, other] = [1, 2].map(|owner| queue.register(owner, "site", ""));
     for _ in 0..=EXCESS_MESSAGES {
         queue.send("a", 1);
-        queue.state.purge(other);
+        queue.state.purge(other, u64::MAX);
     }
     assert_eq!(queue.offer("a"), Err(OfferError::Full));
     // A crash during the write must not lose the messages.
     let (id, seqs) = queue.state.take_overflow(None).unwrap();
     let mut restarted = queue.restart(0..EXCESS_MESSAGES + 1);
-    assert_eq!(restarted.state.purge(id) as u64, EXCESS_MESSAGES + 1);
+    assert_eq!(
+        restarted.state.purge(id, u64::MAX) as u64,
+        EXCESS_MESSAGES + 1
+    );
     assert_eq!(seqs[0], 0);
     queue.state.end_overflow(id, Overflow::DeadLettered);
     assert!(queue.state.take_has_room());
@@ -717,10 +720,23 @@ fn drop_policy_does_not_wait_for_an_active_consumer() {
     let [busy, other] = [1, 2].map(|owner| queue.register(owner, "site", ""));
     queue.attach(busy, 1, "", 0);
     queue.send("a", 1);
-    queue.state.purge(other);
+    queue.state.purge(other, u64::MAX);
     queue.send("a", 1);
     assert_eq!(queue.overflow(Overflow::Dropped), [0]);
     assert_eq!(queue.state.totals(queue.now).dropped, 1);
+}
+
+#[test]
+fn purge_leaves_later_messages_and_those_that_a_consumer_holds() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 3);
+    let first = queue.attach(SHARED_GROUP, 1, "", 1);
+    assert_eq!(queue.receive(first), [0]);
+    let end = queue.state.next_sequence();
+    queue.send("a", 2);
+    assert_eq!(queue.state.purge(SHARED_GROUP, end), 2);
+    let second = queue.attach(SHARED_GROUP, 2, "", 9);
+    assert_eq!(queue.receive(second), [3, 4]);
 }
 
 #[test]
@@ -743,6 +759,8 @@ fn expired_messages_leave_without_a_consumer_unless_one_holds_them() {
     let consumer = queue.attach(absent, 2, "", 9);
     assert_eq!(queue.receive(consumer), [1]);
     assert_eq!(queue.state.size().0, 1);
+    let expired = |id| queue.state.describe(id, later).unwrap().expired;
+    assert_eq!([present, absent].map(expired), [1, 2]);
 }
 
 #[test]
@@ -924,7 +942,7 @@ fn messages_of_a_lost_subscription_wait_for_its_return() {
         assert_eq!(queue.state.restored(), 3);
         let limits = queue.state.limits;
         if let Some(other) = other {
-            queue.state.purge(other);
+            queue.state.purge(other, u64::MAX);
         }
         assert!(queue.state.log.released.is_empty());
 

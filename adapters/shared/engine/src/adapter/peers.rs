@@ -45,8 +45,12 @@ pub struct SiteInfo {
     pub online: bool,
     /// Whether it has been offline for so long that it raises an alarm.
     pub gone: bool,
+    /// Whether it is offline, and a ban matches its key or its last address.
+    pub banned: bool,
     /// The time since its last packet. Absent if it has never connected.
     pub last_seen_seconds: Option<u64>,
+    /// The time of that packet, in seconds since the Unix epoch.
+    pub last_seen_at: Option<u64>,
     /// `udp` or `tcp`, while it is online.
     pub transport: Option<String>,
     /// The round-trip time, while it is online.
@@ -59,6 +63,8 @@ pub struct SiteInfo {
     pub site_backlog: u64,
     /// The messages that wait for it in this gateway's queues, or for room in them.
     pub hub_backlog: u64,
+    /// The messages for it that expired or were dropped in those queues since this gateway started.
+    pub hub_lost: u64,
     /// Its last report, until it is gone.
     pub health: Option<SiteHealth>,
     /// Whether it has been unhealthy for so long that it raises an alarm.

@@ -52,6 +52,10 @@ pub struct QueueInfo {
     /// Messages lost since startup, because a subscription was full, expired or evicted, or because
     /// they could not be read from the store.
     pub dropped: u64,
+    /// Messages that expired in it since startup. They are lost too, but not part of `dropped`.
+    pub expired: u64,
+    /// The sequence number of the next message. A purge `before` it keeps all later messages.
+    pub next_sequence: u64,
 }
 
 /// What a path serves.
@@ -73,9 +77,9 @@ pub trait QueueControl: Send + Sync {
     /// Describes the path, and then its subscriptions.
     fn describe(&self) -> Vec<QueueInfo>;
 
-    /// Deletes the messages at `path` that no consumer holds, and returns their number. Returns
-    /// `None` for an unknown path.
-    fn purge(&self, path: &str) -> Option<usize>;
+    /// Deletes the messages at `path` that no consumer holds and whose sequence number is below
+    /// `before`, and returns their number. Returns `None` for an unknown path.
+    fn purge(&self, path: &str, before: u64) -> Option<usize>;
 
     /// Deletes the subscription at `path`, and returns the number of its messages. Returns `None`
     /// if there is no such subscription.

@@ -112,6 +112,8 @@ impl QueueControl for QueueLease {
         let queue = &self.queue;
         let limits = self.queue.limits();
         let routes = self.store.routes.lock().clone();
+        // This comes first, so that a purge deletes no message that the figures lack.
+        let next_sequence = queue.next_sequence();
         let info = |stats: QueueStats| QueueInfo {
             routes: routes
                 .iter()
@@ -125,6 +127,7 @@ impl QueueControl for QueueLease {
             consumers: stats.consumers,
             oldest_age_seconds: stats.oldest_age.map(|age| age.as_secs_f64()),
             dropped: stats.dropped,
+            next_sequence,
             ..QueueInfo::default()
         };
         let totals = QueueInfo {
@@ -133,6 +136,7 @@ impl QueueControl for QueueLease {
                 weida_broker::QueueKind::Shared => QueueKind::Queue,
                 weida_broker::QueueKind::Subscriptions => QueueKind::Subscriptions,
             },
+            expired: queue.counters().expired.load(Relaxed),
             ..info(queue.stats())
         };
         let subscriptions = queue.subscriptions().into_iter();
@@ -145,6 +149,7 @@ impl QueueControl for QueueLease {
             filter: subscription.filter,
             absent_seconds: subscription.absent_for.map(|time| time.as_secs()),
             expires_in_seconds: subscription.expires_in.map(|time| time.as_secs()),
+            expired: subscription.expired,
             ..info(subscription.stats)
         }));
         infos.sort_by(|a, b| (&a.name, &a.peer).cmp(&(&b.name, &b.peer)));
@@ -152,8 +157,8 @@ impl QueueControl for QueueLease {
         infos
     }
 
-    fn purge(&self, path: &str) -> Option<usize> {
-        self.queue.purge(path)
+    fn purge(&self, path: &str, before: u64) -> Option<usize> {
+        self.queue.purge_before(path, before)
     }
 
     fn delete(&self, path: &str) -> Option<usize> {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{Timestamp, format_timestamp};
+use crate::monitor::alarms::MANY_SITES;
 use crate::monitor::history::Impact;
 use crate::monitor::{Alarm, AlarmCode};
 
@@ -13,6 +14,8 @@ use crate::monitor::{Alarm, AlarmCode};
 pub(super) const MAX_ALARMS: usize = 100;
 /// An alarm that is raised again within this many seconds continues its entry.
 pub(super) const RECURRENCE_SECONDS: u64 = 60 * 60;
+/// The most seconds between a site's return and the end of its entry.
+const RETURN_SECONDS: u64 = 10;
 /// An alarm that has recurred more often is written only with the next periodic write.
 const MAX_URGENT_COUNT: u64 = 5;
 /// The number of bytes of a message that are kept.
@@ -29,7 +32,8 @@ pub struct RaisedAlarm {
     pub until: Option<String>,
     /// Whether it ended because the gateway stopped. After a crash, `until` is the next start.
     pub interrupted: bool,
-    /// How often it was raised, each time within an hour of its previous end.
+    /// How often it was raised, each time within an hour of its previous end. Each absence of a site
+    /// has an entry of its own.
     pub count: u64,
     /// How long it has lasted in total.
     pub seconds: u64,
@@ -86,6 +90,11 @@ impl AlarmRecord {
 
     fn is_continued_by(&self, raise: &Raise<'_>) -> bool {
         let Raise { alarm, since, .. } = *raise;
+        if self.code == AlarmCode::SiteOffline {
+            // Only the same absence continues an entry, as after a restart.
+            let overlaps = |until: Timestamp| since + RETURN_SECONDS < until;
+            return self.is_for(alarm.code, &alarm.subject) && self.until.is_none_or(overlaps);
+        }
         // Each stage of a certificate's expiry is a new entry.
         let is_new_stage = self.code == AlarmCode::CertificateEnds && self.message != alarm.message;
         let is_recent = |until: Timestamp| since.abs_diff(until) < RECURRENCE_SECONDS;
@@ -132,7 +141,10 @@ impl PastAlarms {
             Some(index) => self.entries.remove(index),
             None => (self.take_number(), first_record(&raise)),
         };
-        if let Some(until) = record.until {
+        if record.code == AlarmCode::SiteOffline {
+            record.until = None;
+            record.is_interrupted = false;
+        } else if let Some(until) = record.until {
             record.earlier_seconds = record.seconds(until);
             record.latest_since = raise.since.max(until);
             record.until = None;
@@ -242,14 +254,23 @@ impl PastAlarms {
     }
 
     /// Applies the limit. An outage that holds up hundreds of routes must not displace all that came
-    /// before it, so its effects go first. Next are the entries that ended longest ago, and then the
-    /// newest of the active ones.
+    /// before it, so its effects go first. Next are the past absences of sites, while they take more
+    /// than half of the list. Then come the entries that ended longest ago, and then the newest of
+    /// the active ones.
     fn evict(&mut self) {
         while self.entries.len() > MAX_ALARMS {
+            let is_past_absence = |record: &AlarmRecord| {
+                record.code == AlarmCode::SiteOffline
+                    && record.until.is_some()
+                    && record.subject != MANY_SITES
+            };
+            let absences = self.records().filter(|(_, record)| is_past_absence(record));
+            let has_many_absences = absences.count() > MAX_ALARMS / 2;
             let rank = |index: &usize| {
                 let (_, record) = &self.entries[*index];
                 (
                     record.caused_by.is_none(),
+                    !(has_many_absences && is_past_absence(record)),
                     record.until.is_none(),
                     record.until,
                 )

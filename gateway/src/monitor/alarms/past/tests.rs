@@ -211,3 +211,37 @@ async fn alarm_after_a_restart_begins_with_its_outage() {
         (1, 1, 200)
     );
 }
+
+fn absence() -> Alarm {
+    alarm(AlarmCode::SiteOffline, "s7", "the site is offline")
+}
+
+#[tokio::test]
+async fn absence_of_a_site_is_one_entry_across_a_restart() {
+    let store = new_store();
+    let past = start(&store, 0).await;
+    raise(&past, &absence(), 100, None);
+    stop(&past, 200, false).await;
+    let past = start(&store, 2 * HOUR).await;
+    raise(&past, &absence(), 100, None);
+    past.clear(AlarmCode::SiteOffline, "s7", 3 * HOUR);
+    let [entry] = &past.alarms()[..] else {
+        panic!("expected one entry");
+    };
+    assert_eq!((entry.count, entry.seconds), (1, 3 * HOUR - 100));
+    assert!(!entry.interrupted);
+}
+
+#[tokio::test]
+async fn site_that_keeps_leaving_displaces_no_other_alarm() {
+    let past = start(&new_store(), 0).await;
+    raise(&past, &outage(), 0, None);
+    past.clear(AlarmCode::BrokerDown, "cloud", 100);
+    for number in 1..=2 * MAX_ALARMS as u64 {
+        raise(&past, &absence(), number * 100, None);
+        past.clear(AlarmCode::SiteOffline, "s7", number * 100 + 90);
+    }
+    let listed = past.alarms();
+    assert_eq!(listed.len(), MAX_ALARMS);
+    assert_eq!(listed[MAX_ALARMS - 1].alarm, outage());
+}
