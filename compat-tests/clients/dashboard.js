@@ -99,6 +99,10 @@ async function main() {
   await assertUpdatesKeepFocus(page);
   passed("updates keep the focus when rows are added, removed or reordered");
 
+  await page.getByLabel("Search").fill("at-most-once");
+  await page.getByText("No route matches.").waitFor();
+  passed("the search ignores the keys of a route that are not shown");
+
   await page.getByLabel("Search").fill("weida");
   await page.locator("[data-route=readings] small", { hasText: /^[1-9].*\/s$/ }).waitFor();
   await page.locator("[data-route=to-archive] .drop-badge").waitFor();
@@ -181,7 +185,7 @@ async function main() {
   await page.getByRole("region", { name: "Subscriptions" }).getByText("/readings").waitFor();
   await page.getByRole("link", { name: "Sessions" }).first().click();
   const sorted = page.waitForResponse((response) => response.url().includes("sort=messages"));
-  await page.getByRole("button", { name: "Sort by messages" }).click();
+  await page.getByRole("group", { name: "Sort by" }).getByRole("button", { name: "messages" }).click();
   assert.equal((await sorted).status(), 200);
   await page.keyboard.press("5");
   await page.locator("tr", { hasText: "secret/#" }).filter({ hasText: "press-7" }).waitFor();

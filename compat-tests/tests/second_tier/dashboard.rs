@@ -1,12 +1,17 @@
 //! Tests the dashboard in a real browser: 200 routes, problems, live rates and drops, tap and
-//! publish, the absence of external requests, keyboard navigation, small screens, contrast and past
-//! outages. The checks are in `clients/dashboard*.js`.
+//! publish, the absence of external requests, keyboard navigation, small screens, contrast, past
+//! outages and a hub with many sites. The checks are in `clients/dashboard*.js`.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::Value;
-use weida_testkit::{Gateway, Process, TIMEOUT, bin, eventually_some, free_port, mosquitto};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use weida_testkit::raw_mqtt::{encode_string, packet};
+use weida_testkit::{
+    Gateway, Process, TIMEOUT, bin, eventually_some, free_address, free_port, mosquitto,
+};
 
 /// The browser renders in software, on a machine that may be busy with other tests.
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(450);
@@ -281,6 +286,87 @@ async fn outage_is_on_the_overview_after_a_restart() {
 
     let url = format!("http://{}", gateway.admin_address());
     run_in_browser("dashboard-history.js", &[&url, TOKEN, "12", "7", "4"]).await;
+}
+
+/// Returns the configuration of a hub that has no sites yet.
+fn hub_configuration(port: u16) -> String {
+    format!(
+        "gateway = {{ name = 'hub', data_dir = 'data', allow_inline_secrets = true }}
+         admin = {{ bind = '127.0.0.1:0', token = '{TOKEN}' }}
+         [[listener]]\nname = 'sites'\nprotocol = 'weida'\nbind = '127.0.0.1:{port}'
+         [[listener]]\nname = 'devices'\nprotocol = 'mqtt'\nbind = '127.0.0.1:0'
+         auth = ['anonymous']
+         [[acl]]\nprincipals = ['anonymous']\nlistener = 'devices'
+         publish = ['#']\nsubscribe = ['#']
+         [[acl]]\nprincipals = ['group:sites']\nsubscribe = ['/down/{{peer}}']
+         [[route]]\nname = 'down'\nfrom = {{ listener = 'devices', topic = 'commands/+' }}
+         to = {{ weida = '/down/{{1}}', pattern = 'queue', topic = 'cmd' }}\ntimeout = '5s'
+         [[route]]\nname = 'jobs'\nfrom = {{ listener = 'devices', topic = 'jobs' }}
+         to = {{ weida = '/jobs', pattern = 'queue' }}
+         [[route]]\nname = 'strict'\nfrom = {{ listener = 'devices', topic = 'strict/#' }}
+         transform = 'json.temp'\nto = {{ listener = 'devices', topic = 'temp' }}
+         # SITES"
+    )
+}
+
+/// Leaves the stored sessions of `count` MQTT clients.
+async fn store_sessions(port: u16, count: usize) {
+    for number in 0..count {
+        let client_id = encode_string(&format!("press-{number}"));
+        let connect = [&b"\0\x04MQTT\x04\0\0\0"[..], &client_id].concat();
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+        stream.write_all(&packet(0x10, &connect)).await.unwrap();
+        assert_eq!(stream.read_u32().await.unwrap(), 0x2002_0000);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn absences_and_losses_of_one_site_among_a_thousand_are_shown() {
+    async fn check(hub: &Gateway, step: &[&str]) {
+        let url = format!("http://{}", hub.admin_address());
+        run_in_browser("dashboard-sites.js", &[&[&*url, TOKEN], step].concat()).await;
+    }
+    let now = || UNIX_EPOCH.elapsed().unwrap().as_millis().to_string();
+    let is_online = r#""sites_online":1"#;
+
+    let address = free_address();
+    let builder = Gateway::builder().config(&hub_configuration(address.port()));
+    let mut hub = builder.token(TOKEN).start().await;
+    let mut site = Gateway::run(&format!(
+        "gateway.data_dir = 'data'\nadmin.bind = '127.0.0.1:0'
+         [[listener]]\nname = 'devices'\nprotocol = 'mqtt'\nbind = '127.0.0.1:0'
+         auth = ['anonymous']
+         [[acl]]\nprincipals = ['anonymous']\nsubscribe = ['#']
+         [[route]]\nname = 'down'\nto.listener = 'devices'
+         from = {{ weida = 'weida://{}@{address}/down/{{peer}}', pattern = 'queue' }}",
+        hub.fingerprint
+    ))
+    .await;
+    check(&hub, &["new", &site.fingerprint]).await;
+
+    let entry = |name: &str, key: &str| {
+        format!("[[peer]]\nname = '{name}'\nkey = '{key}'\ngroups = ['sites']\n")
+    };
+    let unseen = |number| entry(&format!("site-{number}"), &format!("sha256:{number:064x}"));
+    let entries = String::from_iter((1..=1001).map(unseen)) + &entry("zurich", &site.fingerprint);
+    hub.reload_with("# SITES", &entries).await;
+    hub.wait_for_page("/api/v1/status", is_online, TIMEOUT)
+        .await;
+    let devices = hub.port("devices").await;
+    store_sessions(devices, 600).await;
+    site.stop().await;
+    let stopped_at = now();
+    let devices = devices.to_string();
+    check(&hub, &["stopped", &stopped_at, &site.fingerprint, &devices]).await;
+
+    site.restart().await;
+    hub.wait_for_page("/api/v1/status", is_online, TIMEOUT)
+        .await;
+    hub.stdout_of("bans add peer:zurich");
+    let banned_at = now();
+    hub.stop().await;
+    hub.restart().await;
+    check(&hub, &["banned", &stopped_at, &banned_at]).await;
 }
 
 /// Waits until the entry of the alarm `broker_down` meets a condition.

@@ -24,7 +24,7 @@ macro_rules! file {
     };
 }
 
-const FILES: [(&str, &str, &str); 16] = [
+const FILES: [(&str, &str, &str); 18] = [
     file!("/", "text/html; charset=utf-8", "index.html"),
     file!(
         "/dashboard/style.css",
@@ -45,6 +45,8 @@ const FILES: [(&str, &str, &str); 16] = [
     file!("/dashboard/tap.js", SCRIPT, "tap.js"),
     file!("/dashboard/overview.js", SCRIPT, "overview.js"),
     file!("/dashboard/views.js", SCRIPT, "views.js"),
+    file!("/dashboard/sites.js", SCRIPT, "sites.js"),
+    file!("/dashboard/lists.js", SCRIPT, "lists.js"),
 ];
 
 /// Returns a router that serves the dashboard's files.

@@ -820,7 +820,7 @@ fn dashboard_files_are_complete_and_self_contained() {
             }
         }
     }
-    assert_eq!(paths.len(), 16, "{paths:?}");
+    assert_eq!(paths.len(), 18, "{paths:?}");
     let disabled = config::AdminConfig {
         dashboard: false,
         ..admin_config(None, false)

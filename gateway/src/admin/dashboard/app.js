@@ -3,20 +3,23 @@
 import { request, forgetToken, hasToken, onTokenRequired, setToken, takeTokenFromLink } from "./api.js";
 import { patchChildren, h, bytes, plural, time } from "./dom.js";
 import { chartOptions } from "./history.js";
+import { clearLists, items, loadPart, onListChange, refreshLists, setActiveLists } from "./lists.js";
 import { overview } from "./overview.js";
 import { problemCount } from "./problems.js";
 import { routeDetail, routeList } from "./routes.js";
-import { clearLists, loadDay, loadPart, refresh, routes, setActiveLists, start, store } from "./store.js";
+import { sites } from "./sites.js";
+import { loadDay, refresh, routes, start, store } from "./store.js";
 import { publish, resetTap, startTap, stopTap, tryMessage } from "./tap.js";
 import {
   cluster,
   connections,
+  deadLetterLists,
   deadLetters,
   queues,
   rejections,
   sessionDetail,
+  sessionList,
   sessions,
-  sites,
 } from "./views.js";
 import { VIEW_ACTIONS, button, details, empty, panel, resetSelection, selection, visible } from "./widgets.js";
 
@@ -27,15 +30,17 @@ const MAX_PAYLOAD_CHARS = 65_536;
 const TOKEN_SOURCE =
   "The token is in the file that admin.token_file names, usually admin_token beside the configuration.";
 
-/** Returns the path of a queue, or the name and path of the durable subscription with this API path. */
-function queueName(path) {
-  const queue = store.lists.queues?.items?.find((queue) => queue.path === path);
-  return queue?.parent ? `${visible(queue.name)} at ${visible(queue.parent)}` : visible(path);
-}
+const shownQueue = (path) => items("queues").find((queue) => queue.path === path);
+
+/** Returns the path of a queue, or the name and path of a durable subscription. */
+const queueName = ({ path, name, parent }) => visible(parent ? `${name} at ${parent}` : path);
+
+/** Returns the list from which a view takes the names of keys. They rarely change. */
+const siteNames = () => (isAnonymous() ? {} : { sites: { path: "sites", restMs: 30_000 } });
 
 /**
- * The views. `name` is the part of the URL after the ID, and `lists` returns API paths by list. One
- * that `needsToken` has nothing to show without one.
+ * The views. `name` is the part of the URL after the ID, and `lists` defines the lists to load. One
+ * that `needsToken` has nothing to show without one. One that `searchesName` starts with that search.
  */
 const VIEWS = [
   { id: "", title: "Overview", draw: (_name, width, unit) => overview(width, unit) },
@@ -47,7 +52,7 @@ const VIEWS = [
   {
     id: "connections",
     title: "Connections",
-    lists: () => ({ listeners: "listeners", ...(!isAnonymous() && { peers: "peers" }) }),
+    lists: () => ({ listeners: "listeners", ...(!isAnonymous() && { peers: "peers" }), ...siteNames() }),
     draw: connections,
   },
   {
@@ -60,34 +65,38 @@ const VIEWS = [
             session: `sessions/${encode(name)}`,
             subscriptions: `sessions/${encode(name)}/subscriptions`,
           }
-        : { sessions: `sessions?search=${encode(selection.text.trim())}${sessionOrder()}` },
+        : { sessions: sessionList() },
     draw: (name) => (name ? sessionDetail() : sessions()),
   },
   {
     id: "refusals",
     title: "Rejections",
     needsToken: true,
-    lists: () => ({ refusals: "refusals" }),
+    lists: () => ({ refusals: "refusals", ...siteNames() }),
     draw: rejections,
   },
   {
     id: "deadletters",
     title: "Dead letters",
     needsToken: true,
-    lists: (name) => {
-      const query = name ? `?route=${encode(name)}` : "";
-      return { deadletters: `deadletters${query}`, reasons: `deadletters:groups${query}` };
-    },
+    lists: deadLetterLists,
     draw: deadLetters,
   },
-  { id: "queues", title: "Queues", lists: () => ({ queues: "queues" }), draw: queues },
+  {
+    id: "queues",
+    title: "Queues",
+    searchesName: true,
+    lists: () => ({ queues: "queues", ...siteNames() }),
+    draw: queues,
+  },
   {
     id: "sites",
     title: "Sites",
     needsToken: true,
-    lists: () => ({ sites: "sites" }),
+    searchesName: true,
+    lists: () => ({ sites: "sites", unknown: "sites/unknown" }),
     draw: sites,
-    isHidden: () => !store.status?.site_count && !store.status?.denied_peers.length,
+    isHidden: () => !store.status?.site_count && !store.status?.listeners.some(({ protocol }) => protocol === "weida"),
   },
   { id: "cluster", title: "Cluster", needsToken: true, draw: cluster, isHidden: () => !store.status?.cluster },
 ];
@@ -96,11 +105,21 @@ const isLocked = (view) => view.needsToken && isAnonymous();
 const availableViews = () => VIEWS.filter((view) => !view.isHidden?.());
 
 const $ = (id) => document.getElementById(id);
+
+/** Decodes a part of the address. One that was cut off or mistyped stays as it is. */
+function decode(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
 const currentView = () => {
   const [id, ...rest] = location.hash.slice(1).split("/");
   return {
     view: VIEWS.find((view) => view.id === id) ?? VIEWS[0],
-    name: rest.length > 0 ? decodeURIComponent(rest.join("/")) : null,
+    name: rest.length > 0 ? decode(rest.join("/")) : null,
   };
 };
 
@@ -251,11 +270,6 @@ function draw() {
   });
 }
 
-/** The gateway sorts by traffic, so that the first part of a long list has the noisiest clients. */
-function sessionOrder() {
-  return ["messages", "bytes"].includes(selection.sort) ? `&sort=${selection.sort}` : "";
-}
-
 function loadLists() {
   const { view, name } = currentView();
   setActiveLists(isLocked(view) ? {} : (view.lists?.(name) ?? {}));
@@ -266,7 +280,9 @@ function navigate() {
   resetSelection();
   resetTap();
   clearLists();
-  if ($("filter")) $("filter").value = "";
+  const { view, name } = currentView();
+  if (view.searchesName) selection.text = name ?? "";
+  if ($("filter")) $("filter").value = selection.text;
   loadLists();
   draw();
   scrollTo(0, 0);
@@ -362,7 +378,7 @@ async function replay(route, path) {
 
 /** Returns a group of dead letters as the page shows it, and the query that selects no newer one. */
 function shownGroup(route, group) {
-  const shown = store.lists.reasons.items.find((item) => item.id === group && item.newest.route === route);
+  const shown = items("reasons").find((item) => item.id === group && item.newest.route === route);
   return { ...shown, query: new URLSearchParams({ route, group, up_to: shown.newest.id }) };
 }
 
@@ -386,6 +402,15 @@ const ACTIONS = {
     const { ended } = await request(`/api/v1/sessions/${encode(number)}`, "DELETE");
     return ended > 0 ? "Client disconnected." : "The client was already disconnected.";
   },
+  async "delete-session"(number, client) {
+    const path = `/api/v1/sessions/${encode(number)}`;
+    const { queued, filters } = await request(path);
+    const contents = `${plural(filters, "subscription")} and ${plural(queued, "queued message")}`;
+    const text = `This deletes its ${contents}, and cannot be undone.`;
+    if (!(await confirmAction(`Delete the session of “${visible(client)}”?`, text, "Delete"))) return null;
+    const { ended } = await request(`${path}?purge&absent=0s`, "DELETE");
+    return ended > 0 ? "Session deleted." : "The client has connected again, so its session was kept.";
+  },
   async replay(id) {
     await replay(id.slice(0, id.lastIndexOf(".")), `/api/v1/deadletters/${encode(id)}:replay`);
     return "Message queued for replay.";
@@ -396,7 +421,7 @@ const ACTIONS = {
     return `Messages queued for replay: ${messages}.`;
   },
   async discard(id) {
-    const { route, topic } = store.lists.deadletters.items.find((letter) => letter.id === id);
+    const { route, topic } = items("deadletters").find((letter) => letter.id === id);
     const text = `This cannot be undone. It deletes the message of ${route} with the topic “${visible(topic)}”.`;
     if (!(await confirmAction(`Discard the dead letter ${id}?`, text, "Discard"))) return null;
     await request(`/api/v1/deadletters/${encode(id)}`, "DELETE");
@@ -411,14 +436,18 @@ const ACTIONS = {
     return `Messages discarded: ${done.messages}.`;
   },
   async purge(path) {
-    const text = "This deletes the messages that wait for a consumer, and cannot be undone.";
-    if (!(await confirmAction(`Purge ${queueName(path)}?`, text, "Purge"))) return null;
-    const { messages } = await request(`/api/v1/queues:purge?path=${encode(path)}`, "POST");
-    return `Messages purged: ${messages}.`;
+    const queue = shownQueue(path);
+    const title = `Purge ${plural(queue.messages, "message")} from ${queueName(queue)}?`;
+    const text = "This cannot be undone. Messages that arrive meanwhile stay, and so do those that a consumer holds.";
+    if (!(await confirmAction(title, text, "Purge"))) return null;
+    const query = new URLSearchParams({ path, before: queue.next_sequence });
+    const { messages } = await request(`/api/v1/queues:purge?${query}`, "POST");
+    // Each subscription has its own copy of a message.
+    return `${queue.kind === "subscriptions" ? "Copies" : "Messages"} purged: ${messages}.`;
   },
   async "delete-queue"(path) {
     const text = "This also deletes its messages, and cannot be undone.";
-    if (!(await confirmAction(`Delete the subscription ${queueName(path)}?`, text, "Delete"))) return null;
+    if (!(await confirmAction(`Delete the subscription ${queueName(shownQueue(path))}?`, text, "Delete"))) return null;
     await request(`/api/v1/queues:delete?path=${encode(path)}`, "POST");
     return "Subscription deleted.";
   },
@@ -535,6 +564,7 @@ async function run(action, { name, value }) {
     const message = await ACTIONS[action](name, value);
     if (typeof message === "string") {
       toast(message);
+      refreshLists(true);
       await refresh();
     }
   } catch (error) {
@@ -596,6 +626,7 @@ const theme = localStorage.getItem("weida-gateway-theme");
 if (theme) setTheme(theme);
 takeTokenFromLink();
 resetSelection();
+onListChange(draw);
 addEventListener("hashchange", navigate);
 new ResizeObserver(draw).observe($("main"));
 setInterval(() => chartOptions.past === "day" && loadDay().catch(() => {}), 60_000);

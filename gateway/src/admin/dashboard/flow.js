@@ -375,10 +375,12 @@ export function selectRoutes() {
   const ends = (route) => ["from", "to"].map((side) => routeEnd(route, side));
   const found = routes().filter((route) =>
     matches([
-      route.definition,
+      route.name,
+      endName(route.definition.from),
+      endName(route.definition.to),
       condition(route),
       route.reason,
-      ends(route).map(({ name, text }) => [name, text]),
+      ...ends(route).flatMap(({ name, text }) => [name, text]),
     ]),
   );
   const filters = Object.entries(STATE_FILTERS).map(([name, [title, test]]) => {

@@ -4,7 +4,7 @@ import { areaChart, bar, chartPoints, legend } from "./chart.js";
 import { h, bytes, compact, count, duration, humanize, plural, rate } from "./dom.js";
 import { ALARM_LOOKS, withCode } from "./problems.js";
 import { addSeries, protocolName, ratesByProtocol, routes, store, sum } from "./store.js";
-import { button, empty, paged, panel, routeLink, stateIcon, table } from "./widgets.js";
+import { button, empty, paged, panel, routeLink, routeUrl, siteUrl, stateIcon, table } from "./widgets.js";
 
 const LOSSES_PER_PAGE = 5;
 const EVENTS_PER_PAGE = 8;
@@ -106,6 +106,17 @@ function losses(tracks, frame) {
   );
 }
 
+/** Returns a track with the losses of the queues that a route fills, or nothing. */
+function queueTrack(histories, route) {
+  const path = route.paths?.to?.path;
+  if (!path || route.lost_in_queues === 0) return [];
+  // A placeholder, as in `/down/{1}`, stands for the name of a site.
+  const literals = path.split(/\{[^}]*\}/).map((text) => text.replace(/\W/g, (symbol) => `\\${symbol}`));
+  const pattern = new RegExp(`^queue ${literals.join("[^/]+")}$`);
+  const lost = histories.get(null)?.lost.filter(({ part }) => pattern.test(part)) ?? [];
+  return [[null, { lost }]];
+}
+
 /** Draws the charts of one route, or without a `route` those of the whole gateway. */
 export function chartsPanel(width, unit, route) {
   const isDay = chartOptions.past === "day";
@@ -141,11 +152,12 @@ export function chartsPanel(width, unit, route) {
       "div",
       { class: "figures", style: { "--columns": columns } },
       route ? [waiting, flow] : [flow, waiting],
-      losses(tracks, frame),
+      losses(route ? [...tracks, ...queueTrack(histories, route)] : tracks, frame),
     ),
   );
 }
 
+const timeFormat = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
 const dateFormat = new Intl.DateTimeFormat("en-GB", { weekday: "short", day: "numeric", month: "short" });
 
 /** Draws a time in the browser's time zone, without its date if that is the date of `previous`. */
@@ -153,12 +165,13 @@ export function moment(at, previous) {
   const date = new Date(at);
   const isSameDay = previous && new Date(previous).toDateString() === date.toDateString();
   const day = isSameDay ? "" : `${dateFormat.format(date)} `;
-  return h("time", { datetime: at, title: at }, day, date.toLocaleTimeString("en-GB"));
+  return h("time", { datetime: at, title: at }, day, timeFormat.format(date));
 }
 
 function alarmEvent(entry) {
   const { alarm, since, until } = entry;
   const isRoute = routes().some(({ name }) => name === alarm.subject) && !alarm.code.startsWith("broker_");
+  const href = siteUrl(alarm) ?? (isRoute ? routeUrl(alarm.subject) : null);
   const notes = [
     until === null && "still active",
     entry.count > 1 && `${count(entry.count)} times`,
@@ -170,7 +183,7 @@ function alarmEvent(entry) {
     at: since,
     when: [moment(since), " – ", until ? moment(until, since) : "now"],
     icon: ALARM_LOOKS[alarm.severity][0],
-    title: [`${humanize(alarm.code)}: `, isRoute ? routeLink(alarm.subject) : alarm.subject],
+    title: [`${humanize(alarm.code)}: `, href ? h("a", { href }, alarm.subject) : alarm.subject],
     text: alarm.message,
     lasted: [duration(entry.seconds), ...notes.filter(Boolean)].join(", "),
     backlog: entry.largest_backlog,

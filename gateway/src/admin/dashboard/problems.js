@@ -2,7 +2,7 @@
 
 import { h, count, humanize, plural, time } from "./dom.js";
 import { SEVERITY, condition, isProblem, routes, store } from "./store.js";
-import { brokerIcon, button, paged, routeUrl, selection, stateIcon, visible } from "./widgets.js";
+import { brokerIcon, button, paged, routeUrl, selection, siteUrl, stateIcon, visible } from "./widgets.js";
 
 const SHOWN_AT_FIRST = 4;
 const PROBLEMS_PER_PAGE = 15;
@@ -90,7 +90,7 @@ function alarmSubject(alarm) {
   const { code, subject: name } = alarm;
   const notes = [humanize(code)];
   if (code === "clients_refused") return { kind: "Listener", name, href: "#connections", notes };
-  if (code.startsWith("site_")) return { kind: "Site", name, href: "#sites", notes };
+  if (siteUrl(alarm)) return { kind: "Site", name, href: siteUrl(alarm), notes };
   const broker = store.status.brokers.find((one) => isAbout(alarm, one));
   const route = routes().find((one) => isAbout(alarm, one));
   // A route can have the name of its broker.

@@ -6,10 +6,20 @@ import { chartsPanel, historyPanel, moment } from "./history.js";
 import { routeProblem, routeRemedies } from "./problems.js";
 import { condition, fillLevel, isProblem, lostTotal, routes, store, unmatchedHint } from "./store.js";
 import { tapPanel, testPanel } from "./tap.js";
-import { button, card, code, details, empty, panel, routeLink, stateLabel, table } from "./widgets.js";
+import { button, card, code, details, empty, loss, note, panel, routeLink, stateLabel, table } from "./widgets.js";
 
 const pending = (route) => route.in_flight + route.queued;
-const loss = (messages) => h("span", { class: messages > 0 ? "bad" : null }, compact(messages));
+
+/** A message that a route has put into a queue can still expire there. */
+const delivered = (route) => [
+  compact(route.delivered),
+  (route.paths.to?.kind === "queue" || route.lost_in_queues > 0) && note("into queues"),
+];
+
+const lost = (route) => [
+  loss(lostTotal(route)),
+  route.lost_in_queues > 0 && note(`${compact(route.lost_in_queues)} in queues`),
+];
 
 export function routeList() {
   const [selected, controls] = selectRoutes();
@@ -21,15 +31,15 @@ export function routeList() {
       selected,
       (route) => route.name,
       [
-        ["Route", (route) => routeLink(route.name)],
-        ["Source", (route) => routeEnd(route, "from").name],
-        ["Destination", (route) => routeEnd(route, "to").name],
+        ["Route", (route) => routeLink(route.name), "words"],
+        ["Source", (route) => routeEnd(route, "from").name, "words"],
+        ["Destination", (route) => routeEnd(route, "to").name, "words"],
         ["State", (route) => h("span", { title: route.reason }, stateLabel(condition(route)))],
         ["msg/s", (route) => rate(route.delivered_per_second), "number"],
         ["Received", (route) => compact(route.received), "number"],
-        ["Delivered", (route) => compact(route.delivered), "number"],
+        ["Delivered", delivered, "number"],
         ["Filtered", (route) => compact(route.filtered), "number"],
-        ["Lost", (route) => loss(lostTotal(route)), "number"],
+        ["Lost", lost, "number"],
         ["Dead-lettered", (route) => loss(route.dead_lettered), "number"],
         ["Queued", (route) => compact(route.queued), "number"],
         ["p99 latency", (route) => time(route.latency_p99_seconds), "number"],
@@ -145,6 +155,7 @@ function totals(route) {
         `Lost: ${humanize(cause)}`,
         loss(messages),
       ]),
+      ...(route.lost_in_queues > 0 ? [["Lost in its queues", loss(route.lost_in_queues)]] : []),
       ["Dead-lettered", loss(route.dead_lettered)],
       ["Requeued", count(route.requeued)],
       ["Queued", count(route.queued)],

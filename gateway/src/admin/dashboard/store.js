@@ -3,14 +3,13 @@
 
 import { ApiError, request, silence, streamEvents } from "./api.js";
 import { humanize } from "./dom.js";
+import { refreshLists } from "./lists.js";
 
 const SERIES = ["received", "delivered", "dropped", "received_bytes", "delivered_bytes", "backlog"];
 const MAX_POINTS = 900;
 const POLL_INTERVAL_MS = 2000;
 /** A gateway that has sent nothing for this long counts as unreachable. It sends rates every second. */
 const MAX_SILENCE_MS = 6000;
-/** A longer list is loaded in parts of this size. */
-const PART_SIZE = 500;
 
 export const store = {
   status: null,
@@ -21,8 +20,6 @@ export const store = {
   /** Number of samples received. Anchors the downsampling groups, so that charts scroll smoothly. */
   sampleCount: 0,
   day: null,
-  /** The lists of the current view: `{items, next, cursors}`, where `cursors` led to this part. */
-  lists: {},
   online: true,
   /** When the status was received. */
   updatedAt: null,
@@ -33,8 +30,6 @@ export const store = {
 };
 
 let notify = () => {};
-/** The API path of each list that the current view needs, and the cursors of its selected part. */
-let activeLists = {};
 let nodesById = new Map();
 
 const emptyHistory = () => ({ ...Object.fromEntries(SERIES.map((name) => [name, []])), lost: [] });
@@ -68,27 +63,6 @@ export async function loadDay() {
   notify();
 }
 
-async function loadList(name) {
-  const source = activeLists[name];
-  const { path, cursors } = source;
-  const query = new URLSearchParams({
-    limit: PART_SIZE,
-    ...(cursors.length > 0 && { cursor: cursors.at(-1) }),
-  });
-  const page = await request(`/api/v1/${path}${path.includes("?") ? "&" : "?"}${query}`).catch(
-    (error) => {
-      if (error.status === 404) return { items: [] };
-      throw error;
-    },
-  );
-  // The view may have changed in the meantime. A single resource becomes a list of one.
-  if (activeLists[name] === source)
-    store.lists[name] = { items: page.items ?? [page], next: page.cursor, cursors };
-}
-
-const loadTopology = async () =>
-  (await Promise.all([request("/api/v1/topology"), ...Object.keys(activeLists).map(loadList)]))[0];
-
 /** The numbers of the last refreshes that have started and finished. They can overlap. */
 const refreshes = { started: 0, finished: 0 };
 
@@ -112,7 +86,9 @@ function setOffline() {
 export async function refresh() {
   const number = ++refreshes.started;
   const status = await request("/api/v1/status");
-  const topology = await loadTopology();
+  // A long list must not delay the status.
+  refreshLists();
+  const topology = await request("/api/v1/topology");
   if (number < refreshes.finished) return;
   refreshes.finished = number;
   if (status.anonymous) fillSummary(status);
@@ -149,31 +125,6 @@ async function refreshThrottled() {
       refreshThrottled();
     }
   }, 1000);
-}
-
-/** Sets the API paths of the lists that the current view needs, and loads those that changed. */
-export function setActiveLists(paths) {
-  const before = activeLists;
-  activeLists = {};
-  for (const [name, path] of Object.entries(paths)) {
-    activeLists[name] = before[name]?.path === path ? before[name] : { path, cursors: [] };
-    if (activeLists[name] !== before[name]) loadList(name).then(notify, () => {});
-  }
-}
-
-export function clearLists() {
-  activeLists = {};
-  store.lists = {};
-}
-
-/** Loads the next part of a list, or the previous one. */
-export function loadPart(name, isNext) {
-  const { cursors, next } = store.lists[name];
-  activeLists[name] = {
-    ...activeLists[name],
-    cursors: isNext ? [...cursors, next] : cursors.slice(0, -1),
-  };
-  return loadList(name);
 }
 
 export async function start(onChange) {
@@ -228,7 +179,7 @@ export function protocolClass(id) {
 export const routes = () => store.status?.routes ?? [];
 export const findNode = (id) => nodesById.get(id);
 export const sum = (numbers) => numbers.reduce((all, number) => all + number, 0);
-export const lostTotal = (route) => sum(Object.values(route.lost));
+export const lostTotal = (route) => sum(Object.values(route.lost)) + route.lost_in_queues;
 
 /** Adds two series. They can differ in length, and are aligned at their newest point. */
 export function addSeries(first, second) {

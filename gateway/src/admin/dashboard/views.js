@@ -1,6 +1,8 @@
-// The views for connections, sessions, rejections, dead letters, queues, sites and the cluster.
+// The views for connections, sessions, rejections, dead letters, queues and the cluster.
 
 import { h, bytes, compact, count, humanize, time } from "./dom.js";
+import { moment } from "./history.js";
+import { items, lists } from "./lists.js";
 import { withCode } from "./problems.js";
 import { protocolName, routes, store } from "./store.js";
 import {
@@ -11,11 +13,16 @@ import {
   code,
   details,
   empty,
-  matches,
+  fingerprint,
+  listFooter,
+  loss,
+  note,
   panel,
-  partButtons,
+  peer,
   routeLink,
+  rowMatches,
   search,
+  searchTable,
   selectButton,
   selection,
   stateLabel,
@@ -23,7 +30,6 @@ import {
   visible,
 } from "./widgets.js";
 
-const items = (name) => store.lists[name]?.items;
 const actions = (...buttons) => h("span", { class: "actions" }, buttons);
 
 export function connections() {
@@ -82,7 +88,7 @@ export function connections() {
         ],
         "No listeners are configured.",
       ),
-      partButtons("listeners"),
+      listFooter("listeners"),
     ),
     recentRefusals(),
     // All anonymous peers share one row.
@@ -92,20 +98,20 @@ export function connections() {
       table(
         "weida peers",
         items("peers"),
-        (peer) => peer.peer,
+        (info) => info.peer,
         [
-          ["Principal", (peer) => fingerprint(peer.peer)],
-          ["Inbound connections", (peer) => count(peer.accepted)],
-          ["Outbound connections", (peer) => count(peer.dialed)],
-          ["Connected for", (peer) => time(peer.for_seconds)],
-          ["Received", (peer) => bytes(peer.bytes_received)],
-          ["Sent", (peer) => bytes(peer.bytes_sent)],
-          ["Round-trip time", (peer) => time(peer.rtt_seconds)],
-          ["Packets lost", (peer) => count(peer.lost_packets)],
+          ["Principal", (info) => peer(info.peer)],
+          ["Inbound connections", (info) => count(info.accepted)],
+          ["Outbound connections", (info) => count(info.dialed)],
+          ["Connected for", (info) => time(info.for_seconds)],
+          ["Received", (info) => bytes(info.bytes_received)],
+          ["Sent", (info) => bytes(info.bytes_sent)],
+          ["Round-trip time", (info) => time(info.rtt_seconds)],
+          ["Packets lost", (info) => count(info.lost_packets)],
         ],
         "No weida peers are connected.",
       ),
-      partButtons("peers"),
+      listFooter("peers"),
     ),
   ];
 }
@@ -138,66 +144,67 @@ export function cluster() {
   ];
 }
 
-/** Shortens a principal that ends with a SHA-256 digest. */
-const fingerprint = (peer) =>
-  h("code", { title: peer }, peer.replace(/([0-9a-f]{12})[0-9a-f]{52}$/, "$1…"));
+/** The orders of `/api/v1/sessions`. */
+const SESSION_ORDERS = ["client", "principal", "queued", "messages", "bytes"];
 
-const SORTS = {
-  client: (session) => session.unproved_id,
-  principal: (session) => session.principal,
-  queued: (session) => -session.queued,
-  messages: (session) => -session.sent_messages,
-  bytes: (session) => -session.sent_bytes,
-};
+function sessionState({ connected, for_seconds: seconds }) {
+  if (!connected) return stateLabel("idle", "offline");
+  return [stateLabel("flowing", "connected"), seconds !== null && note(`for ${time(seconds)}`)];
+}
 
 const SESSION_COLUMNS = [
-  ["Principal", (session) => fingerprint(session.site ? `peer:${session.site}` : session.principal)],
-  ["Protocol", (session) => protocolName(session.protocol)],
-  ["Listener", (session) => session.listener],
+  ["Principal", (session) => peer(session.principal, fingerprint, session.site), "words"],
+  ["Listener", (session) => [session.listener ?? "–", note(session.protocol)]],
   ["Address", (session) => code(session.address)],
-  [
-    "Connected",
-    (session) =>
-      session.for_seconds !== null ? time(session.for_seconds) : session.connected ? "yes" : "no",
-  ],
-  ["Queued", (session) => `${count(session.queued)} · ${bytes(session.queued_bytes)}`],
-  ["Sent", (session) => `${count(session.sent_messages)} · ${bytes(session.sent_bytes)}`],
+  ["State", sessionState],
+  ["Queued", (session) => [count(session.queued), note(bytes(session.queued_bytes))]],
+  ["Sent", (session) => [count(session.sent_messages), note(bytes(session.sent_bytes))]],
 ];
 
-const disconnectButton = (session) =>
-  session.for_seconds !== null &&
-  button("end", session.number, "Disconnect", {
-    "aria-label": `Disconnect ${session.unproved_id}`,
-    "data-value": session.unproved_id || session.principal,
-  });
+/** Draws the button that disconnects a client, or deletes the stored session of an offline one. */
+function sessionButton(session) {
+  const client = session.unproved_id || session.principal;
+  const draw = (action, text, kind) =>
+    button(action, session.number, text, { "aria-label": `${text} ${client}`, "data-value": client, class: kind });
+  if (!session.connected) return draw("delete-session", "Delete", "danger");
+  return session.for_seconds !== null && draw("end", "Disconnect");
+}
+
+/** Returns the rows of a list that is searched as it loads, or undefined until one has been found. */
+const foundSoFar = (name, rows) => (lists[name]?.isOutdated && rows?.length === 0 ? undefined : rows);
+
+/** The gateway searches and sorts the sessions, so that this covers all parts of a long list. */
+export function sessionList() {
+  const query = new URLSearchParams({ search: selection.text.trim(), sort: selection.sort });
+  return { path: `sessions?${query}`, inParts: true };
+}
 
 export function sessions() {
-  const key = SORTS[selection.sort];
-  // The gateway applies the search, so that it covers all parts of a long list.
-  const all = items("sessions")?.toSorted((a, b) => (key(a) > key(b)) - (key(a) < key(b)));
+  const all = foundSoFar("sessions", items("sessions"));
   const link = (session) =>
     h("a", { href: `#sessions/${session.number}` }, clientId(session.unproved_id) || "(no ID)");
   const sorts = h(
     "div",
     { class: "choices", role: "group", "aria-label": "Sort by" },
-    Object.keys(SORTS).map((name) => selectButton("sort", name, `Sort by ${name}`)),
+    h("small", {}, "Sort by"),
+    SESSION_ORDERS.map((name) => selectButton("sort", name, name)),
   );
   const columns = [
-    ["Client ID", link],
+    ["Client ID", link, "words"],
     ...SESSION_COLUMNS,
     ["Subscriptions", (session) => count(session.filters)],
-    ["Actions", disconnectButton],
+    ["Actions", sessionButton],
   ];
   return panel(
     "Sessions",
-    [sorts, search("Search client, principal or address")],
+    [sorts, search("Search client, state or address")],
     table("Sessions", all, (session) => session.number, columns, "No sessions."),
-    partButtons("sessions"),
+    listFooter("sessions"),
   );
 }
 
 export function sessionDetail() {
-  if (!store.lists.session) return empty("Loading…");
+  if (!lists.session) return empty("Loading…");
   const [session] = items("session");
   if (!session)
     return panel(
@@ -210,9 +217,7 @@ export function sessionDetail() {
     ["In flight", count(session.in_flight)],
     ["Silent for", time(session.silent_seconds)],
   ];
-  const filters = items("subscriptions")
-    ?.map(({ filter }, index) => ({ filter, index }))
-    .filter(({ filter }) => matches(filter));
+  const filters = items("subscriptions")?.map(({ filter }, index) => ({ filter, index }));
   return [
     h(
       "section",
@@ -221,14 +226,14 @@ export function sessionDetail() {
         "header",
         {},
         h("h2", {}, "Session ", clientId(session.unproved_id)),
-        disconnectButton(session),
+        sessionButton(session),
       ),
       details(facts),
     ),
     panel(
       "Subscriptions",
       search("Search subscriptions"),
-      table(
+      searchTable(
         "Subscriptions",
         filters,
         ({ index }) => index,
@@ -241,7 +246,7 @@ export function sessionDetail() {
         ],
         "No subscriptions.",
       ),
-      partButtons("subscriptions"),
+      listFooter("subscriptions"),
     ),
   ];
 }
@@ -269,33 +274,29 @@ export function rejections() {
   return panel(
     "Rejections",
     search("Search cause, client or topic"),
-    table(
+    searchTable(
       "Rejections",
-      items("refusals")?.filter(matches),
+      items("refusals"),
       (rejection) => rejection.id,
       [
-        [
-          "Time",
-          (rejection) =>
-            h("time", { datetime: rejection.at }, new Date(rejection.at).toLocaleTimeString()),
-        ],
+        ["Time", (rejection) => moment(rejection.at, Date.now())],
         [
           "Operation",
           (rejection) =>
             `${rejection.op}${rejection.count > 1 ? ` ×${count(rejection.count)}` : ""}`,
         ],
-        ["Cause", (rejection) => humanize(rejection.cause)],
-        ["Topic or address", (rejection) => code(rejection.name)],
-        ["Reason code", (rejection) => rejection.answer],
-        ["Client ID", (rejection) => clientId(rejection.unproved_id)],
+        ["Cause", (rejection) => humanize(rejection.cause), "words"],
+        ["Topic or address", (rejection) => code(rejection.name), "words"],
+        ["Reason code", (rejection) => rejection.answer, "words"],
+        ["Client ID", (rejection) => clientId(rejection.unproved_id), "words"],
         ["User name", (rejection) => clientId(rejection.claimed_user)],
-        ["Principal", (rejection) => rejection.principal ?? "unauthenticated"],
+        ["Principal", (rejection) => (rejection.principal ? peer(rejection.principal) : "unauthenticated")],
         ["Listener", (rejection) => rejection.listener],
         ["Client address", (rejection) => code(rejection.address)],
       ],
       "No rejected operations.",
     ),
-    partButtons("refusals"),
+    listFooter("refusals"),
   );
 }
 
@@ -305,14 +306,14 @@ function deadLetterReasons() {
   return panel(
     "Dead letters by reason",
     null,
-    table(
+    searchTable(
       "Dead letters by reason",
-      groups.filter(({ newest }) => matches(newest)),
+      groups,
       (group) => group.id,
       [
         ["Route", ({ newest }) => routeLink(newest.route)],
         ["Dead letters", (group) => count(group.messages), "number"],
-        ["Cause", ({ newest }) => humanize(newest.cause)],
+        ["Cause", ({ newest }) => humanize(newest.cause), "words"],
         ["Newest error", ({ newest }) => visible(newest.error), "text"],
         [
           "Actions",
@@ -328,8 +329,36 @@ function deadLetterReasons() {
         ],
       ],
     ),
-    partButtons("reasons"),
+    listFooter("reasons"),
   );
+}
+
+const DEAD_LETTER_COLUMNS = [
+  ["Dead-lettered at", (letter) => moment(new Date(letter.dead_at_ms).toISOString())],
+  ["Route", (letter) => routeLink(letter.route), "words"],
+  ["Topic", (letter) => code(letter.topic), "words"],
+  ["Cause", (letter) => humanize(letter.cause), "words"],
+  ["Attempts", (letter) => count(letter.attempts)],
+  ["Size", (letter) => bytes(letter.payload_bytes)],
+  [
+    "Actions",
+    ({ id }) =>
+      actions(
+        button("replay", id, "Replay"),
+        button("payload", id, "View"),
+        button("discard", id, "Discard", { class: "danger" }),
+      ),
+  ],
+];
+
+/** Returns the lists for the dead letters of the route `name`, or of all. A search reads them all. */
+export function deadLetterLists(name) {
+  const query = name ? `?route=${encodeURIComponent(name)}` : "";
+  const filter = selection.text !== "" && rowMatches(DEAD_LETTER_COLUMNS);
+  return {
+    deadletters: { path: `deadletters${query}`, inParts: true, search: selection.text, filter },
+    reasons: `deadletters:groups${query}`,
+  };
 }
 
 /** Lists the dead letters of the route `name`, or of all routes. */
@@ -353,9 +382,9 @@ export function deadLetters(name) {
     panel(
       "Dead letters by route",
       null,
-      table(
+      searchTable(
         "Dead letters by route",
-        stored.filter((route) => matches(route.name)),
+        stored,
         (route) => route.name,
         [
           [
@@ -375,28 +404,12 @@ export function deadLetters(name) {
       [controls, search("Search route, topic or cause")],
       table(
         "Dead letters",
-        items("deadletters")?.filter(matches),
+        foundSoFar("deadletters", items("deadletters")?.filter(rowMatches(DEAD_LETTER_COLUMNS))),
         (letter) => letter.id,
-        [
-          ["Dead-lettered at", (letter) => new Date(letter.dead_at_ms).toLocaleString()],
-          ["Route", (letter) => routeLink(letter.route)],
-          ["Topic", (letter) => code(letter.topic)],
-          ["Cause", (letter) => humanize(letter.cause)],
-          ["Attempts", (letter) => count(letter.attempts)],
-          ["Size", (letter) => bytes(letter.payload_bytes)],
-          [
-            "Actions",
-            ({ id }) =>
-              actions(
-                button("replay", id, "Replay"),
-                button("payload", id, "View"),
-                button("discard", id, "Discard", { class: "danger" }),
-              ),
-          ],
-        ],
+        DEAD_LETTER_COLUMNS,
         "No dead letters.",
       ),
-      partButtons("deadletters"),
+      listFooter("deadletters"),
     ),
     byRoute,
   ];
@@ -408,23 +421,30 @@ export function queues() {
     isSubscription(queue) ? [code(queue.parent), " ", clientId(queue.name)] : code(queue.path);
   const owner = (queue) =>
     isSubscription(queue)
-      ? [queue.peer && fingerprint(queue.peer), " ", code(queue.filter)]
+      ? [queue.peer && peer(queue.peer), " ", code(queue.filter)]
       : queue.routes.flatMap((route, index) => [index > 0 && ", ", routeLink(route)]);
   const usage = (queue) =>
     Math.max(queue.messages / queue.max_messages || 0, queue.bytes / queue.max_bytes || 0);
+  const messages = (queue) => [
+    count(queue.messages),
+    queue.unacknowledged > 0 && note(`${compact(queue.unacknowledged)} unacked`),
+  ];
+  const lost = ({ dropped, expired }) => [
+    loss(dropped + expired),
+    expired > 0 && note(`${compact(expired)} expired`),
+  ];
   return panel(
     "Queues",
     search("Search path, name or route"),
-    table(
+    searchTable(
       "Queues",
-      items("queues")?.filter(matches),
+      items("queues"),
       (queue) => queue.path,
       [
-        ["Queue", name],
+        ["Queue", name, "words"],
         ["Kind", (queue) => queue.kind],
-        ["Routes or subscriber", owner, "text"],
-        ["Messages", (queue) => count(queue.messages), "number"],
-        ["Unacknowledged", (queue) => count(queue.unacknowledged), "number"],
+        ["Routes or subscriber", owner, "words"],
+        ["Messages", messages, "number"],
         ["Size", (queue) => bytes(queue.bytes), "number"],
         [
           "Full",
@@ -438,12 +458,15 @@ export function queues() {
         ],
         ["Oldest", (queue) => time(queue.oldest_age_seconds), "number"],
         ["Consumers", (queue) => count(queue.consumers), "number"],
-        ["Dropped", (queue) => count(queue.dropped), "number"],
+        ["Lost", lost, "number"],
         [
           "Actions",
           (queue) =>
             actions(
-              button("purge", queue.path, "Purge", { class: "danger" }),
+              button("purge", queue.path, `Purge ${compact(queue.messages)}`, {
+                class: "danger",
+                disabled: queue.messages === 0,
+              }),
               isSubscription(queue) &&
                 button("delete-queue", queue.path, "Delete", { class: "danger" }),
             ),
@@ -451,69 +474,6 @@ export function queues() {
       ],
       "No route writes to a weida queue.",
     ),
-    partButtons("queues"),
+    listFooter("queues"),
   );
-}
-
-function siteHealth({ health }) {
-  if (!health) return null;
-  const { alarms, alarm_count: total, dead_letters: dead } = health;
-  return [
-    stateLabel(health.healthy ? "flowing" : "broken", health.state),
-    dead > 0 && h("div", {}, `Dead letters: ${count(dead)}`),
-    ...alarms.map((alarm) => h("div", {}, visible(`${alarm.subject}: ${alarm.message}`))),
-    total > alarms.length && h("div", {}, `and ${count(total - alarms.length)} more`),
-  ];
-}
-
-const siteVersion = ({ health }) =>
-  health && [health.version, h("div", { title: "Configuration hash" }, code(health.config_hash))];
-
-function siteState(site) {
-  if (site.online) return stateLabel("flowing", `online (${site.transport.toUpperCase()})`);
-  if (site.last_seen_seconds === null) return stateLabel("idle", "never seen");
-  return stateLabel(site.gone ? "broken" : "retrying", "offline");
-}
-
-export function sites() {
-  const { site_count: total, sites_online: online, denied_peers: denied } = store.status;
-  const lastSeen = ({ last_seen_seconds: seconds }) => (seconds === 0 ? "now" : time(seconds));
-  return [
-    panel(
-      `Sites: ${count(online)} of ${count(total)} online`,
-      search("Search name, group or key"),
-      table(
-        "Sites",
-        items("sites")
-          ?.filter(matches)
-          .toSorted((a, b) => b.gone - a.gone || b.unhealthy - a.unhealthy || a.online - b.online),
-        (site) => site.key,
-        [
-          ["Site", (site) => (site.name === site.key ? fingerprint(site.key) : site.name)],
-          ["State", siteState],
-          ["Health", siteHealth, "text"],
-          ["Version", siteVersion],
-          ["Groups", (site) => site.groups.join(", "), "text"],
-          ["Last seen", lastSeen, "number"],
-          ["Round trip", (site) => time(site.rtt_seconds), "number"],
-          ["Received", (site) => bytes(site.bytes_received), "number"],
-          ["Sent", (site) => bytes(site.bytes_sent), "number"],
-          ["Backlog at the site", (site) => count(site.site_backlog), "number"],
-          ["Backlog here", (site) => count(site.hub_backlog), "number"],
-        ],
-        "No site matches.",
-      ),
-      partButtons("sites"),
-    ),
-    denied.length > 0 &&
-      panel(
-        "Keys without an ACL rule",
-        null,
-        table("Keys without an ACL rule", denied, (peer) => Object.values(peer).join(" "), [
-          ["Key", (peer) => code(peer.key), "text"],
-          ["Needs", (peer) => peer.operation],
-          ["Path", (peer) => code(peer.path), "text"],
-        ]),
-      ),
-  ];
 }

@@ -1,6 +1,7 @@
 // Elements that several views share: panels, tables, search fields, pagers and state labels.
 
-import { h, s, count, humanize } from "./dom.js";
+import { h, s, compact, count, humanize } from "./dom.js";
+import { items, lists } from "./lists.js";
 import { store } from "./store.js";
 
 const ROWS_PER_PAGE = 20;
@@ -21,6 +22,13 @@ export function resetSelection() {
 
 export const routeUrl = (name) => `#routes/${encodeURIComponent(name)}`;
 export const routeLink = (name) => h("a", { href: routeUrl(name) }, name);
+
+/** Returns the address at which the subject of an alarm is listed, if that is one or many sites. */
+export function siteUrl({ code, subject }) {
+  if (!code.startsWith("site_")) return null;
+  if (subject.startsWith("/")) return `#queues/${encodeURIComponent(subject)}`;
+  return ["sites", "(others)"].includes(subject) ? "#sites" : `#sites/${encodeURIComponent(subject)}`;
+}
 
 /** Returns the attributes that disable a control while the dashboard is read-only. */
 export const unlessReadOnly = () =>
@@ -69,6 +77,11 @@ export const card = (name, value, unit, detail, line) =>
 
 export const empty = (...text) => h("p", { class: "empty" }, text);
 
+/** Draws a second, smaller line in a cell. */
+export const note = (...content) => h("small", { class: "note" }, content);
+
+export const loss = (messages) => h("span", { class: messages > 0 ? "bad" : null }, compact(messages));
+
 export const details = (pairs) =>
   h(
     "dl",
@@ -88,27 +101,45 @@ export const search = (placeholder) =>
     spellcheck: "false",
   });
 
-const values = (item) =>
-  typeof item === "object" && item !== null ? Object.values(item).flatMap(values) : [item ?? ""];
-
-/** Returns whether every word of the search occurs in one of the item's values. */
-export function matches(item) {
-  if (selection.text === "") return true;
-  const text = values(item).join("\n").toLowerCase();
-  return selection.text
+/** Returns whether every word of the search occurs in `text`, which is in lower case. */
+const hasAllWords = (text) =>
+  selection.text
     .toLowerCase()
     .split(/\s+/)
     .every((word) => text.includes(word));
+
+/** Returns whether every word of the search occurs in one of some texts. */
+export const matches = (all) => hasAllWords(all.join("\n").toLowerCase());
+
+/** Returns the texts in the content of a cell, with the whole value of each shortened one. */
+function texts(content) {
+  if (Array.isArray(content)) return content.flatMap(texts);
+  if (content instanceof Text) return [content.data];
+  if (content instanceof Element) return [content.matches("code") ? content.title : "", ...texts([...content.childNodes])];
+  return content === null || content === undefined || content === false ? [] : [content];
 }
 
+/** The text of each row that has been searched. Drawing thousands of rows for each key would be slow. */
+const rowTexts = new WeakMap();
+
+/** Returns a function that tells whether the row of an item shows every word of the search. */
+export const rowMatches = (columns) => (item) => {
+  if (selection.text === "") return true;
+  if (!rowTexts.has(item)) {
+    const cells = columns.filter(([title]) => title !== "Actions").map(([, content]) => content(item));
+    rowTexts.set(item, texts(cells).join("\n").toLowerCase());
+  }
+  return hasAllWords(rowTexts.get(item));
+};
+
 /** Returns the selected page of `items`, and the buttons that turn it. */
-export function paged(label, items, size) {
-  const last = Math.max(0, Math.ceil(items.length / size) - 1);
+export function paged(label, all, size) {
+  const last = Math.max(0, Math.ceil(all.length / size) - 1);
   const page = Math.min(selection.pages[label] ?? 0, last);
-  const shown = items.slice(page * size, (page + 1) * size);
+  const shown = all.slice(page * size, (page + 1) * size);
   const turn = (to, text) =>
     button("page", label, text, { "data-value": to, disabled: to < 0 || to > last });
-  const range = `${count(page * size + 1)}–${count(page * size + shown.length)} of ${count(items.length)}`;
+  const range = `${count(page * size + 1)}–${count(page * size + shown.length)} of ${count(all.length)}`;
   return [
     shown,
     last > 0 &&
@@ -122,30 +153,33 @@ export function paged(label, items, size) {
   ];
 }
 
-/** Draws the buttons that load another part of a list that is too long to load at once. */
-export function partButtons(name) {
-  const list = store.lists[name];
+/** Draws why a list could not be loaded, or the buttons that load another part of a long one. */
+export function listFooter(name) {
+  const list = lists[name];
+  if (list?.error) return h("p", { class: "error", role: "alert" }, `Cannot load the list: ${list.error}`);
   if (!list || (!list.next && list.cursors.length === 0)) return null;
   const load = (step, text, isEnabled) =>
     button("part", name, text, { "data-value": step, disabled: !isEnabled });
   return h(
     "p",
     { class: "pager", "data-key": "parts" },
-    h("small", {}, `Part ${list.cursors.length + 1} of a longer list`),
+    h("small", {}, `Part ${list.cursors.length + 1} of a longer list`, list.next && selection.text !== "" && ". The next part may have more matches"),
     load(-1, "Load previous part", list.cursors.length > 0),
     load(1, "Load next part", list.next),
   );
 }
 
 /**
- * Draws one page of a table. Each column is `[title, item => content, class]`. `items` is undefined
+ * Draws one page of a table. Each column is `[title, item => content, class]`. `rows` is undefined
  * while they are loading. The table scrolls horizontally by itself, so that the page does not.
  */
-export function table(label, items, key, columns, emptyText) {
-  if (!items) return empty("Loading…");
-  if (items.length === 0)
+export function table(label, rows, key, columns, emptyText) {
+  if (!rows) return empty("Loading…");
+  if (rows.length === 0)
     return empty(selection.text === "" ? emptyText : "Nothing matches the search.");
-  const [shown, pager] = paged(label, items, ROWS_PER_PAGE);
+  // A list that changes between two pages of the API can repeat a row.
+  const unique = [...new Map(rows.map((item) => [key(item), item])).values()];
+  const [shown, pager] = paged(label, unique, ROWS_PER_PAGE);
   const cell = (item, [title, content, kind]) =>
     h("td", { "data-label": title, class: kind }, h("span", {}, content(item) ?? "–"));
   return [
@@ -180,6 +214,10 @@ export function table(label, items, key, columns, emptyText) {
     pager,
   ];
 }
+
+/** Draws a `table` of the rows that show every word of the search. */
+export const searchTable = (label, rows, key, columns, emptyText) =>
+  table(label, rows?.filter(rowMatches(columns)), key, columns, emptyText);
 
 const SHAPES = {
   flowing: "M3 8h8M7.5 4 12 8l-4.5 4",
@@ -225,6 +263,29 @@ export const visible = (text) =>
 
 export const code = (text) =>
   text === null || text === undefined ? null : h("code", { title: text }, visible(text));
+
+/** Shortens a principal that ends with a SHA-256 digest. */
+export const fingerprint = (principal) =>
+  h("code", { title: principal }, visible(principal.replace(/([0-9a-f]{12})[0-9a-f]{52}$/, "$1…")));
+
+/** The names of the sites by key, for each list of sites. */
+const siteNames = new WeakMap();
+
+/** Returns the name of the site that has a key or principal. The view must load the list `sites`. */
+function siteName(principal) {
+  const sites = items("sites");
+  if (!sites) return undefined;
+  if (!siteNames.has(sites)) {
+    const named = sites.filter((site) => site.name !== site.key);
+    siteNames.set(sites, new Map(named.flatMap((site) => [[site.key, site.name], [site.other_key, site.name]])));
+  }
+  return siteNames.get(sites).get(principal.replace(/^peer:/, ""));
+}
+
+/** Draws a key or another principal, below the name of its site if it has one. */
+export function peer(principal, draw = fingerprint, name = siteName(principal)) {
+  return name ? [name, note(draw(principal))] : draw(principal);
+}
 
 export const clientId = (id) =>
   id &&

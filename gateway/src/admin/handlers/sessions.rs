@@ -164,6 +164,9 @@ pub(crate) struct EndedSessions {
 pub(crate) struct EndOptions {
     /// Also delete the session: `true`, or no value. The default is `false`.
     purge: Option<String>,
+    /// With `purge`, keep the session unless its client has been absent for at least this time, such
+    /// as `0s`.
+    absent: Option<String>,
 }
 
 /// Disconnects a client. With `?purge`, also deletes its session and the messages queued for it.
@@ -183,14 +186,22 @@ pub(in crate::admin) async fn end(
         Some("" | "true") => true,
         Some(_) => return Err(Problem::malformed("`purge` must be `true` or `false`")),
     };
+    let absence = options.absent.as_deref().map(parse_absence).transpose()?;
+    if absence.is_some() && !purge {
+        return Err(Problem::malformed("`absent` requires `purge`"));
+    }
     let SessionInfo {
         number,
         unproved_id,
         principal,
         ..
     } = find(&state, &id)?;
-    state.bans().security().forget(&principal);
-    let ended = usize::from(state.end_session(number, purge));
+    let ended = if let Some(absence) = absence {
+        state.delete_absent_sessions(&[number], absence)
+    } else {
+        state.bans().security().forget(&principal);
+        usize::from(state.end_session(number, purge))
+    };
     info!(
         code = "ADM002",
         session = number,
