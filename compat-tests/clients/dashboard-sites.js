@@ -125,6 +125,7 @@ async function checkSessions(page, port) {
   await assertFits(page, "Sessions");
   await page.getByLabel("Search").fill("offline MQTT aband");
   const session = await onlyRow(page, "Sessions", "abandoned");
+  assert.match(await cell(session, "State").innerText(), /offline\s+for \d/);
   await session.getByRole("button", { name: "Delete" }).click();
   await page.getByRole("dialog").getByText("1 subscription and 2 queued messages").waitFor();
   const client = spawn("mosquitto_sub", ["-p", port, "-c", "-i", "abandoned", "-q", "1", "-t", "news"], { timeout: 60_000 });

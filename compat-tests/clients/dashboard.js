@@ -92,9 +92,9 @@ async function main() {
   await page.waitForFunction(() => document.querySelectorAll("[data-route]").length === 1);
   passed("200 routes fit one screen, and are paged and searchable");
 
-  await page.locator("[data-route=hall-137] small", { hasText: "no match yet" }).waitFor();
+  await page.locator("[data-route=hall-137] small", { hasText: "idle" }).waitFor();
   await page.locator(".card[data-key=Store]", { hasText: /\d+ %/ }).waitFor();
-  passed("a route without a match and the store's fill level are shown");
+  passed("a quiet route is idle, and the store's fill level is shown");
 
   await assertUpdatesKeepFocus(page);
   passed("updates keep the focus when rows are added, removed or reordered");

@@ -145,11 +145,12 @@ export function cluster() {
 }
 
 /** The orders of `/api/v1/sessions`. */
-const SESSION_ORDERS = ["client", "principal", "queued", "messages", "bytes"];
+const SESSION_ORDERS = ["client", "principal", "absence", "queued", "messages", "bytes"];
 
-function sessionState({ connected, for_seconds: seconds }) {
-  if (!connected) return stateLabel("idle", "offline");
-  return [stateLabel("flowing", "connected"), seconds !== null && note(`for ${time(seconds)}`)];
+function sessionState({ connected, for_seconds: present, absent_seconds: absent }) {
+  const seconds = connected ? present : absent;
+  const label = connected ? stateLabel("flowing", "connected") : stateLabel("idle", "offline");
+  return [label, seconds !== null && note(`for ${time(seconds)}`)];
 }
 
 const SESSION_COLUMNS = [
