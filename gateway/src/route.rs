@@ -48,6 +48,7 @@ use self::destination::Destination;
 pub(crate) use self::orphan::{Orphan, OrphanError};
 pub(crate) use self::owned_state::OwnedState;
 use self::replay::Replay;
+pub(crate) use self::replay::{NewerValues, ReplayCounts};
 use self::replies::{ReplyRoute, ReplyWindow};
 use self::rules::{Neighbors, RouteRules};
 use self::spool_move::SpoolMove;
@@ -55,7 +56,9 @@ use self::tap::{RouteTaps, Selector, Tap};
 use self::timer::Timer;
 use crate::config::RouteConfig;
 use crate::plan::graph::{Edge, Graph};
-use crate::storage::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings, Unindexed};
+use crate::storage::{
+    DeadLetterQueue, KeyedRoute, Persistence, RouteStorage, StorageSettings, Unindexed,
+};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
 /// Maximum number of queued replays per route, and of queued moves.
@@ -188,8 +191,15 @@ impl RouteShared {
                 ),
             )
         });
-        let run =
-            async { tokio::join!(biased; close, engine.run(stop.clone()), maintenance, own_ends) };
+        let values = async {
+            if let Some(storage) = &self.storage {
+                let dead_letters = storage.dead_letters();
+                dead_letters.maintain_values(&self.engine, &stop).await;
+            }
+        };
+        let run = async {
+            tokio::join!(biased; close, engine.run(stop.clone()), maintenance, own_ends, values)
+        };
         self.released.run_until_cancelled(Box::pin(run)).await;
     }
 
@@ -398,6 +408,11 @@ impl RouteHandle {
             taps: Arc::clone(&shared.taps),
         }));
         if let Some(storage) = &shared.storage {
+            let keyed = config.sink.value_keys.clone().map(|keys| KeyedRoute {
+                route: config.route.clone(),
+                keys,
+            });
+            storage.dead_letters().values.configure(keyed);
             storage.configure(StorageSettings {
                 name: self.name().to_string(),
                 bounds: config.dead_letter_bounds,
@@ -566,8 +581,7 @@ impl RouteHandle {
         self.storage().map(RouteStorage::dead_letters)
     }
 
-    /// Replays dead letters, and returns how many of `numbers` and `rest` were queued for replay. Dead letters
-    /// without a payload are skipped.
+    /// Queues the dead letters `numbers` and `rest` for a replay. Those without a payload are skipped.
     ///
     /// A broker may still deliver messages for a filter that was removed from the configuration,
     /// and a route dead-letters those. Such a message is replayed through every route in `all` that
@@ -576,11 +590,14 @@ impl RouteHandle {
         &self,
         numbers: Vec<u64>,
         mut rest: Option<Unindexed>,
+        newer_values: NewerValues,
         all: &[Arc<Self>],
-    ) -> usize {
-        let Some(dead_letters) = self.dead_letters() else {
-            return 0;
+    ) -> ReplayCounts {
+        let mut total = ReplayCounts::default();
+        let Some(storage) = self.storage() else {
+            return total;
         };
+        let dead_letters = storage.dead_letters();
         // The messages may also go to other routes, such as the readers of a path.
         for route in all {
             route.stats().record_intervention();
@@ -619,22 +636,25 @@ impl RouteHandle {
         }
         let pipeline = self.config.pipeline.as_deref();
         let has_condition = self.config.filters() || pipeline.is_some_and(Pipeline::splits);
-        let mut queued = 0;
+        let keeps_newer = newer_values == NewerValues::Keep && dead_letters.values.is_keyed();
         for (readers, numbers) in by_readers {
             let rest = rest.take_if(|_| readers.is_empty());
-            let count = numbers.len() + rest.as_ref().map_or(0, |rest| rest.messages);
             let targets = readers.iter().map(|&index| all[index].ends.clone());
             let replay = Replay {
                 numbers,
                 rest,
                 routes: targets.collect(),
                 applies_when: readers.is_empty() && has_condition,
+                keeps_newer_values: readers.is_empty() && keeps_newer,
             };
+            let counts = replay.count(storage, self.engine()).await;
             if self.shared.replays.0.try_send(replay).is_ok() {
-                queued += count;
+                total.queued += counts.queued;
+                total.superseded += counts.superseded;
+                total.unchecked += counts.unchecked;
             }
         }
-        queued
+        total
     }
 
     /// Returns the maximum number of messages that the route holds in memory.

@@ -21,7 +21,9 @@ mod startup;
 pub use self::dead_letter::{DeadLetterQueue, StoredDeadLetter};
 pub use self::load::Persistence;
 
-pub(crate) use self::dead_letter::{DeadLetterUsage, SelectedDeadLetter, Unindexed};
+pub(crate) use self::dead_letter::{
+    DeadLetterUsage, Freshness, KeyedRoute, SelectedDeadLetter, Unindexed,
+};
 pub(crate) use self::moves::MoveTarget;
 pub(crate) use self::queue::QueueStore;
 pub(crate) use self::route_storage::{RouteStorage, StorageSettings};

@@ -3,6 +3,8 @@
 mod broker;
 mod listener;
 
+use std::sync::Arc;
+
 use weida_engine::adapter::{
     Acks, AnyAdapter, Deletions, Exchange, Flow, Handover, Replies, SinkCaps, SourceCaps,
 };
@@ -11,6 +13,7 @@ use weida_engine::engine::Unroutable;
 pub use self::broker::MqttBroker;
 pub use self::listener::MqttListener;
 use crate::config::{ReplyMode, SinkConfig};
+use crate::routes::RetainedValues;
 use crate::{MQTT, RESERVED_TOPICS};
 
 const QOS_0_REASON: &str = "QoS 0 has no acknowledgements";
@@ -55,7 +58,9 @@ fn sink_caps(sink: &SinkConfig) -> SinkCaps {
         template: sink.topic.clone(),
         reserved: RESERVED_TOPICS,
         deletions: Deletions::Applied,
-
+        value_keys: Some(Arc::new(RetainedValues {
+            retain_all: sink.retain,
+        })),
         unroutable: Unroutable::Filter,
         forgets_unless: (!sink.retain).then_some(crate::routes::headers::RETAINED_HEADERS),
         expects_live_data: true,

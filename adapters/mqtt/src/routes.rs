@@ -18,6 +18,7 @@ mod requester;
 pub(crate) mod topic;
 pub(crate) mod window;
 
+pub(crate) use outgoing::RetainedValues;
 pub(crate) use topic::REPLY_PREFIX;
 pub use topic::{MQTT, RESERVED_TOPICS};
 

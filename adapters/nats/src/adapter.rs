@@ -10,11 +10,11 @@ use weida_engine::adapter::{
     Acks, Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, Deletions,
     EndContext, Exchange, Flow, GatewaySettings, GraphNode, Handover, Instance, InstanceCaps,
     Place, ProbeResult, ReadAhead, Rejections, Replies, SinkCaps, SinkTexts, SourceCaps,
-    SourceTopics, Subscriptions, Support, Task,
+    SourceTopics, Subscriptions, Support, Task, ValueKeys,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, format_size};
 use weida_engine::engine::Unroutable;
-use weida_engine::{Level, LossDescription, report};
+use weida_engine::{Envelope, Level, LossDescription, Route, report};
 use weida_net::{BrokerClient, RouteConnections, ServerPool, StartOrder};
 
 use crate::NATS;
@@ -28,6 +28,16 @@ use crate::routes::{self, IdleHandler, reserved_subjects};
 const MAX_PAYLOAD: usize = 64 << 20;
 /// The time that connections get to close after `drain_timeout`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The keys of the bucket with this name.
+#[derive(Debug, PartialEq)]
+struct BucketKeys(String);
+
+impl ValueKeys for BucketKeys {
+    fn key(&self, _: &Route, _: &Envelope) -> Option<Vec<String>> {
+        Some(vec![self.0.clone()])
+    }
+}
 /// The status of a route until its first connection attempt finishes.
 const NOT_CONNECTED: &str = "the broker was not reached yet";
 /// Why a core subject gives no delivery guarantee.
@@ -161,8 +171,9 @@ impl Adapter for NatsAdapter {
         if cx.scope.is_request && !matches!(target, Target::Request(_) | Target::Get { .. }) {
             caps.replies = Replies::Never;
         }
-        if matches!(target, Target::Put { .. }) {
+        if let Target::Put { bucket } = &target {
             caps.deletions = Deletions::Applied;
+            caps.value_keys = Some(Arc::new(BucketKeys(bucket.clone())));
         }
         if matches!(target, Target::Subject | Target::Request(_)) {
             caps.handover.reliable = Support::No(NOT_STORED);

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use weida_engine::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, Deletions, EndContext,
     GatewaySettings, Handover, Incident, IncidentKind, Instance, InstanceCaps, ProbeResult,
-    SinkCaps, SinkOrder, SinkTexts, SourceCaps, Spread, Support, Task,
+    SinkCaps, SinkOrder, SinkTexts, SourceCaps, Spread, Support, Task, ValueKeys,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::message::names::TEXT;
@@ -17,7 +17,7 @@ use weida_engine::{Level, RouteId, report};
 use weida_net::{BrokerClient, RouteConnections, ServerPool, connection_task};
 
 use crate::client::connect::Server;
-use crate::codec::row::RowPreview;
+use crate::codec::row::{RowKey, RowPreview};
 use crate::config::{SinkConfig, check_broker};
 use crate::routes::sink::{Omissions, RouteConnector, Writer};
 
@@ -131,7 +131,12 @@ impl Adapter for PostgresAdapter {
         let preview = Arc::new(RowPreview {
             key: sink.key.to_vec(),
         });
+        let mut value_keys = None::<Arc<dyn ValueKeys>>;
+        if !preview.key.is_empty() {
+            value_keys = Some(Arc::new(RowKey(preview.key.clone())));
+        }
         SinkCaps {
+            value_keys,
             template: is_valid.then(|| sink.table.clone()),
             template_key: "table",
             columns: Vec::from_iter(sink.columns.clone()),

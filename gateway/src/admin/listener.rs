@@ -236,7 +236,7 @@ impl ClientInfo {
             .is_some_and(|slot| slot.authorized.get().is_none())
     }
 
-    /// Keeps the connection open while messages are discarded.
+    /// Keeps the connection open while any number of stored messages is read or discarded.
     pub(super) fn wait_for_discard(&self) {
         self.extra_lifetime.get_or_init(|| super::DISCARD_TIMEOUT);
     }

@@ -14,7 +14,7 @@ use super::admin_client::AdminClient;
 use super::http::Method;
 use super::screen::{BOLD, Screen, clock_time, merge_names};
 use super::{Exit, terminal};
-use crate::admin::DeadLetterView;
+use crate::admin::{DeadLetterView, Replayed};
 
 /// How often a long command reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,6 +44,9 @@ pub(super) enum Command {
         /// Apply only to the dead letter with this ID.
         #[arg(long, value_name = "ID")]
         id: Option<String>,
+        /// Also resend those that overwrite a newer row, bucket entry or retained message.
+        #[arg(long)]
+        force: bool,
     },
     /// Permanently delete all dead letters of a route, or one with `--id`.
     Discard {
@@ -63,28 +66,63 @@ pub(super) fn run(client: &AdminClient, command: &Command) -> Result<Exit, Exit>
             let dead_letter = client.json(Method::Get, &format!("{path}?payload=1"))?;
             Ok(terminal::out(format!("{dead_letter:#}")))
         }
-        Command::Replay { name, id } => apply(client, name, id.as_deref(), "replay"),
-        Command::Discard { name, id } => apply(client, name, id.as_deref(), "discard"),
+        Command::Replay { name, id, force } => {
+            let mut path = action_path(name, id.as_deref(), "replay")?;
+            if *force {
+                path.push(if id.is_some() { '?' } else { '&' });
+                path.push_str("force=true");
+            }
+            replay(client, name, &path)
+        }
+        Command::Discard { name, id } => {
+            let path = action_path(name, id.as_deref(), "discard")?;
+            discard(client, &path, || count(client, name))
+        }
     }
 }
 
-fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Result<Exit, Exit> {
-    let route = percent_encode(name);
-    let path = match id {
+/// Returns the path of an action on one dead letter of a route, or on all.
+fn action_path(name: &str, id: Option<&str>, action: &str) -> Result<String, Exit> {
+    Ok(match id {
         Some(id) => {
             let id = percent_encode(&full_id(name, id)?);
             format!("/api/v1/deadletters/{id}:{action}")
         }
-        None => format!("/api/v1/deadletters:{action}?route={route}"),
-    };
-    let left = || client.peek(&format!("/api/v1/routes/{route}"))["dead_letters"].as_u64();
-    if action == "discard" {
-        return discard(client, &path, left);
+        None => {
+            let route = percent_encode(name);
+            format!("/api/v1/deadletters:{action}?route={route}")
+        }
+    })
+}
+
+/// Returns the number of a route's dead letters.
+fn count(client: &AdminClient, name: &str) -> Option<u64> {
+    let route = percent_encode(name);
+    client.peek(&format!("/api/v1/routes/{route}"))["dead_letters"].as_u64()
+}
+
+fn replay(client: &AdminClient, name: &str, path: &str) -> Result<Exit, Exit> {
+    let Replayed {
+        messages,
+        superseded,
+        unchecked,
+    } = client.call(Method::Discard, path)?;
+    let plural = if messages == 1 { "" } else { "s" };
+    let mut code = terminal::out(format!("{messages} message{plural} queued for replay"));
+    if superseded > 0 {
+        code = code.max(terminal::out(format!(
+            "{superseded} not replayed, because a newer message has the same key at the \
+             destination; discard them, or overwrite the newer values with `--force`"
+        )));
     }
-    let result = client.json(Method::Post(""), &path)?;
-    let code = terminal::out(summary(&result, action));
-    if result["messages"].as_u64() >= Some(MANY) && io::stderr().is_terminal() {
-        follow_replay(left);
+    if unchecked > 0 {
+        terminal::note(format!(
+            "warning: {unchecked} of the queued messages may overwrite a newer value, because \
+             their key at the destination is unknown"
+        ));
+    }
+    if messages as u64 >= MANY && io::stderr().is_terminal() {
+        follow_replay(|| Some(count(client, name)?.saturating_sub(superseded as u64)));
     }
     Ok(code)
 }
@@ -106,7 +144,7 @@ pub(super) fn discard(
         });
         client.json(Method::Discard, path)
     })?;
-    Ok(terminal::out(summary(&result, "discard")))
+    Ok(terminal::out(summary(&result)))
 }
 
 /// Reports how many dead letters are `left`, for as long as that number falls.
@@ -138,14 +176,11 @@ fn full_id(route: &str, id: &str) -> Result<String, Exit> {
     }
 }
 
-/// Formats the response to a replay or discard request.
-pub(super) fn summary(response: &Value, action: &str) -> String {
+/// Formats the response to a discard request.
+pub(super) fn summary(response: &Value) -> String {
     let messages = response["messages"].as_u64().unwrap_or_default();
     let plural = if messages == 1 { "" } else { "s" };
-    match action {
-        "discard" => format!("{messages} message{plural} discarded"),
-        _ => format!("{messages} message{plural} queued for replay"),
-    }
+    format!("{messages} message{plural} discarded")
 }
 
 /// Prints one page at a time, because there can be more dead letters than fit into memory.

@@ -130,7 +130,7 @@ pub(super) enum Method<'a> {
     Get,
     /// A POST request with a JSON body, which may be empty.
     Post(&'a str),
-    /// An empty POST request that discards any number of messages, and so may take long.
+    /// An empty POST request that reads or discards any number of messages, and so may take long.
     Discard,
     Delete,
 }

@@ -81,7 +81,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     let path = target.resolve(&client)?;
     let target = format!("/api/v1/queues:{action}?path={}", percent_encode(&path));
     let result = client.call(Method::Post(""), &target)?;
-    Ok(terminal::out(dead_letter::summary(&result, "discard")))
+    Ok(terminal::out(dead_letter::summary(&result)))
 }
 
 fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {

@@ -7,15 +7,33 @@ use std::task::Poll;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_engine::engine::RouteEnds;
-use weida_engine::{Outcome, SourceHandle};
+use weida_engine::engine::{RouteEnds, ValueTracker as _};
+use weida_engine::{Engine, Outcome, SourceHandle};
 
-use crate::storage::{DeadLetterUsage, RouteStorage, SelectedDeadLetter, Unindexed};
+use crate::storage::{DeadLetterUsage, Freshness, RouteStorage, SelectedDeadLetter, Unindexed};
 
 /// The next page of dead letters is read while the routes have fewer than this many.
 const WINDOW_MESSAGES: usize = 256;
 /// The same for their size in bytes.
 const WINDOW_BYTES: usize = 4 << 20;
+
+/// What a replay does to a value at the destination that is newer than a dead letter of its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NewerValues {
+    /// The value stays, and so does the dead letter.
+    Keep,
+    Overwrite,
+}
+
+/// The numbers of the dead letters that were selected for a replay.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReplayCounts {
+    pub(crate) queued: usize,
+    /// Those that stay, because the destination has a newer value of their key.
+    pub(crate) superseded: usize,
+    /// The queued ones for which that is unknown.
+    pub(crate) unchecked: usize,
+}
 
 /// The dead letters to send again, by number.
 #[derive(Debug)]
@@ -29,9 +47,44 @@ pub(super) struct Replay {
     pub(super) routes: Vec<RouteEnds>,
     /// Whether the route's own `when` decides on the messages.
     pub(super) applies_when: bool,
+    /// Whether the destination has values by key, of which the replay must not overwrite newer ones.
+    pub(super) keeps_newer_values: bool,
 }
 
 impl Replay {
+    /// Counts what the replay would do now in the route of `engine`.
+    pub(super) async fn count(&self, storage: &RouteStorage, engine: &Engine) -> ReplayCounts {
+        let selected = self.numbers.len() + self.rest.as_ref().map_or(0, |rest| rest.messages);
+        let mut superseded = 0;
+        let mut unchecked = 0;
+        if self.keeps_newer_values {
+            let dead_letters = storage.dead_letters();
+            let mut count_page = |page: Vec<SelectedDeadLetter>| {
+                for letter in page {
+                    match current_freshness(letter, storage, engine) {
+                        Freshness::Current => {}
+                        Freshness::Superseded => superseded += 1,
+                        Freshness::Unknown => unchecked += 1,
+                    }
+                }
+            };
+            let mut numbers = self.numbers.as_slice();
+            while let Some(page) = dead_letters.next_listed(&mut numbers).await {
+                count_page(page);
+            }
+            if let Some(mut rest) = self.rest.clone() {
+                while let Some(page) = dead_letters.next_unindexed(&mut rest).await {
+                    count_page(page);
+                }
+            }
+        }
+        ReplayCounts {
+            queued: selected.saturating_sub(superseded),
+            superseded,
+            unchecked,
+        }
+    }
+
     /// Sends the messages in order, and returns when all of them have an outcome.
     ///
     /// A dead letter is removed once every route that does not filter it out has delivered it or
@@ -54,6 +107,7 @@ impl Replay {
             storage,
             sources,
             applies_when: self.applies_when,
+            keeps_newer_values: self.keeps_newer_values,
             in_flight: HashMap::new(),
             bytes: 0,
         };
@@ -77,10 +131,39 @@ impl Replay {
     }
 }
 
+/// Returns the freshness of a dead letter under the route's current configuration. After an edit, it
+/// may get another key than the one that was tracked.
+fn current_freshness(
+    letter: SelectedDeadLetter,
+    storage: &RouteStorage,
+    engine: &Engine,
+) -> Freshness {
+    let values = &storage.dead_letters().values;
+    let freshness = values.freshness(letter.number, &letter.message);
+    let tracked_key = letter.message.value_key().map(|(key, _)| key);
+    if freshness == Freshness::Superseded {
+        return freshness;
+    }
+    let envelope = storage.envelope(letter.message);
+    let Some(mut envelope) = envelope.filter(|envelope| values.replaces_value(envelope)) else {
+        return Freshness::Current;
+    };
+    if let Some(filter) = engine.filter() {
+        // A message that fails here fails in the replay too, and overwrites nothing.
+        let _: Result<(), _> = filter.apply(&mut envelope, Some(engine.id()));
+    }
+    if values.key(&envelope) == tracked_key {
+        freshness
+    } else {
+        Freshness::Unknown
+    }
+}
+
 struct ReplayWindow<'a> {
     storage: &'a RouteStorage,
     sources: Vec<SourceHandle>,
     applies_when: bool,
+    keeps_newer_values: bool,
     /// The dead letters being replayed. Their rows remain until every route has reported an
     /// outcome.
     in_flight: HashMap<u64, ReplayedDeadLetter>,
@@ -119,6 +202,10 @@ impl ReplayWindow<'_> {
             usage,
             message,
         } = letter;
+        let values = &self.storage.dead_letters().values;
+        if self.keeps_newer_values && values.freshness(number, &message) == Freshness::Superseded {
+            return;
+        }
         let bytes = message.size();
         let Some(mut envelope) = self.storage.envelope(message) else {
             return;
@@ -140,6 +227,7 @@ impl ReplayWindow<'_> {
         envelope.received_at = Instant::now();
         envelope.prior_age = Duration::ZERO;
         envelope.clear_expiry();
+        envelope.set_keeps_newer_value(self.keeps_newer_values);
         let copies = repeat_n(envelope, self.sources.len());
         for (source, copy) in self.sources.iter_mut().zip(copies) {
             source.push(Some(number), copy);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
-use weida_engine::adapter::{Deletions, HeaderChanges, RouteStats};
+use weida_engine::adapter::{Deletions, HeaderChanges, RouteStats, ValueKeys};
 use weida_engine::message::cloud_events::Binding;
 use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{
@@ -51,6 +51,7 @@ pub struct RouteRules {
     query_values: Vec<Template>,
     /// Whether the destination's format contains the arrival time.
     pins_arrival: bool,
+    value_keys: Option<Arc<dyn ValueKeys>>,
     /// The source's form of CloudEvents. A message from a weida path already names its own.
     binding: Option<Binding>,
     /// What a deletion means to the destination. `None` if the route carries dead letters.
@@ -114,6 +115,7 @@ impl RouteRules {
             series: config.series.clone(),
             query_values: config.query_values.clone(),
             pins_arrival: config.sink.payload_encoder.is_some() || config.is_to_peer(),
+            value_keys: config.sink.value_keys.clone(),
             binding: (config.from.as_ref()).and_then(|from| Binding::of(from.adapter.protocol)),
             deletions: (!config.carries_dead_letters()).then_some(config.sink.deletions),
             writes_path: config.sink.own_path.is_some(),
@@ -186,7 +188,10 @@ impl RouteRules {
         if envelope.original != Original::Unavailable {
             remove_verified_names(&mut envelope.headers);
         }
+        // The expressions replace all name values, which include this mark.
+        let keeps_newer_value = envelope.keeps_newer_value();
         self.check_and_change(envelope, now, None)?;
+        envelope.set_keeps_newer_value(keeps_newer_value);
         exempt_from_report(envelope);
         Ok(())
     }
@@ -310,7 +315,9 @@ impl RouteRules {
             envelope.pin_arrival();
             envelope.set_sample(self.sample(envelope, value.as_deref()));
         }
-        if self.pins_arrival {
+        // A replay compares the arrival times of values, which the spool would otherwise round.
+        let value_keys = self.value_keys.as_deref();
+        if self.pins_arrival || value_keys.is_some_and(|keys| keys.has_key(&self.route, envelope)) {
             envelope.pin_arrival();
         }
         Ok(())

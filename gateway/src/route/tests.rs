@@ -6,6 +6,7 @@ mod moves;
 mod replay;
 mod report;
 mod split;
+mod values;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,17 +18,17 @@ use weida_engine::access::acl::{AclRule, StoredPublish};
 use weida_engine::adapter::{
     AnyAdapter, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange,
     GatewaySettings, GraphNode, Instance, InstanceCaps, Origin, SinkCaps, SinkTexts, SourceCaps,
-    SourceTopics, Task,
+    SourceTopics, Task, ValueKeys,
 };
 use weida_engine::config::{BrokerConfig, Diagnostics, Empty};
 use weida_engine::engine::Unroutable;
 use weida_engine::{Adapter, ComponentContext, SourceMode};
 use weida_engine::{
-    ConnectionState, DropCause, Envelope, GatewayId, Outcome, REMOVED_FILTER, Refusal, SinkHandle,
-    SourceHandle, Topic, WEIDA,
+    ConnectionState, DropCause, Envelope, GatewayId, Outcome, REMOVED_FILTER, Refusal, Route,
+    SinkHandle, SourceHandle, Topic, WEIDA,
 };
 
-use super::RouteHandle;
+use super::{NewerValues, RouteHandle};
 use crate::config::{ConfigInput, load_text};
 use crate::route::rules::Neighbors;
 use crate::storage::Persistence;
@@ -56,6 +57,19 @@ pub(crate) struct TestSink {
     /// Whether the destination takes requests.
     #[serde(default)]
     replies: bool,
+    /// Whether the destination keeps one value for each topic.
+    #[serde(default)]
+    keeps_values: bool,
+}
+
+/// The values of a test broker. The key of the topic `keyless` cannot be computed.
+#[derive(Debug, PartialEq)]
+struct TopicValues;
+
+impl ValueKeys for TopicValues {
+    fn key(&self, _: &Route, envelope: &Envelope) -> Option<Vec<String>> {
+        (envelope.topic.as_str() != "keyless").then(Vec::new)
+    }
 }
 
 impl Adapter for TestBroker {
@@ -117,6 +131,9 @@ impl Adapter for TestBroker {
                 SinkCaps::new(&WEIDA).unroutable
             },
             texts: SinkTexts::until_connected("not connected"),
+            value_keys: sink
+                .keeps_values
+                .then(|| Arc::new(TopicValues) as Arc<dyn ValueKeys>),
             forgets_unless: Some(&[RETAINED]),
             expects_live_data: true,
             ..SinkCaps::new(&WEIDA)
@@ -295,7 +312,14 @@ async fn rejected_backlog_is_replayed_completely_and_in_order() {
     let stored = route.dead_letters().await;
     assert_eq!(stored.len(), sent.len());
     let (numbers, rest) = route.handle.dead_letters().unwrap().select(None);
-    assert_eq!(route.handle.replay(numbers, rest, &[]).await, 600);
+    assert_eq!(
+        route
+            .handle
+            .replay(numbers, rest, NewerValues::Keep, &[])
+            .await
+            .queued,
+        600
+    );
     assert_eq!(route.complete_all(Outcome::Receipt).await, stored);
     assert_eq!(route.handle.dead_letters().unwrap().size(), (0, 0));
     assert_eq!(disk.rows(b'D').await, 0);
@@ -414,7 +438,14 @@ async fn replayed_dead_letter_is_removed_or_replaced_once() {
     assert_eq!((disk.rows(b'P').await, disk.rows(b'D').await), (0, 2));
     for (outcome, rows) in [(REJECTED, 2), (Outcome::Receipt, 0)] {
         let numbers = route.handle.dead_letters().unwrap().numbers();
-        assert_eq!(route.handle.replay(numbers, None, &[]).await, 2);
+        assert_eq!(
+            route
+                .handle
+                .replay(numbers, None, NewerValues::Keep, &[])
+                .await
+                .queued,
+            2
+        );
         assert_eq!(route.complete_all(outcome).await, [1, 2]);
         assert_eq!(
             (route.dead_letters().await.len(), disk.rows(b'D').await),
@@ -433,7 +464,11 @@ async fn dead_letter_without_its_payload_is_not_replayed() {
     assert_eq!(route.unacknowledged().await, 0);
     let dead_letters = route.handle.dead_letters().unwrap();
     assert_eq!(
-        route.handle.replay(dead_letters.numbers(), None, &[]).await,
+        route
+            .handle
+            .replay(dead_letters.numbers(), None, NewerValues::Keep, &[])
+            .await
+            .queued,
         0
     );
     assert_eq!(dead_letters.size().0, 1);
@@ -463,12 +498,17 @@ async fn dead_letter_of_a_removed_filter_is_replayed_through_matching_routes() {
     assert_eq!(
         dead_letter_route
             .handle
-            .replay(numbers.clone(), None, &all[..1])
-            .await,
+            .replay(numbers.clone(), None, NewerValues::Keep, &all[..1])
+            .await
+            .queued,
         0
     );
     assert_eq!(
-        dead_letter_route.handle.replay(numbers, None, &all).await,
+        dead_letter_route
+            .handle
+            .replay(numbers, None, NewerValues::Keep, &all)
+            .await
+            .queued,
         1
     );
     assert_eq!(archive.complete_all(Outcome::Receipt).await, [7]);

@@ -3,6 +3,7 @@
 mod expendable;
 mod index;
 mod selection;
+mod values;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -18,6 +19,7 @@ use weida_engine::{Counters, StoreError};
 use self::index::ROW_OVERHEAD_BYTES;
 pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage, IndexLimits};
 pub(crate) use self::selection::{SelectedDeadLetter, Unindexed};
+pub(crate) use self::values::{Freshness, KeyedRoute, TrackedKey, TrackedValues};
 use super::keys::Table;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, decode_or_quarantine, encode_row};
@@ -54,6 +56,7 @@ pub struct DeadLetterQueue {
     writing: Mutex<BTreeSet<u64>>,
     /// Held while the tail is indexed, and while busy numbers are forgotten.
     refilling: tokio::sync::Mutex<()>,
+    pub(crate) values: Arc<TrackedValues>,
 }
 
 /// A stored dead letter, as the admin API shows it.
@@ -85,6 +88,7 @@ impl DeadLetterQueue {
     pub(super) fn new(
         store: Arc<ScopedStore>,
         recovered: DeadLetterIndex,
+        values: TrackedValues,
         room: Option<Arc<SharedRoom>>,
     ) -> Arc<Self> {
         let queue = Arc::new(Self {
@@ -93,6 +97,7 @@ impl DeadLetterQueue {
             room,
             writing: Mutex::default(),
             refilling: tokio::sync::Mutex::default(),
+            values: Arc::new(values),
         });
         if let Some(room) = &queue.room {
             let mut queues = room.lock();
@@ -251,18 +256,22 @@ impl DeadLetterQueue {
         self.index.lock().last_eviction
     }
 
-    /// Stores a dead letter, and removes the message's `spool_row` in the same write.
+    /// Stores a dead letter, and removes the message's `spool_row` in the same write. `value_key`
+    /// is the [key](values) of the value that the message would replace.
     ///
     /// # Errors
     /// Fails if `bounds` would be exceeded or the store rejects the write.
     pub(crate) async fn push(
         &self,
         dead_letter: &DeadLetter,
+        value_key: Option<u64>,
         spool_row: Option<Bytes>,
         bounds: &DeadLetterBounds,
     ) -> Result<(), StoreUnavailable> {
+        let mut message = MessageRow::new(&dead_letter.envelope, &self.store);
+        message.set_value_key(value_key, dead_letter.envelope.arrival_nanos());
         let row = DeadLetterRow {
-            message: MessageRow::new(&dead_letter.envelope, &self.store),
+            message,
             cause: dead_letter.cause.as_str().to_owned(),
             attempts: dead_letter.attempts,
             error: dead_letter.reason.to_string(),
@@ -293,6 +302,7 @@ impl DeadLetterQueue {
         {
             from = number + 1;
             row.message.route = self.store.route.as_str().to_owned().into();
+            self.values.adopt(&other.values, &row.message);
             let old_key = Table::DeadLetter.key(other.store.hash, number);
             // A crash leaves the dead letter in one of the two queues.
             let batch = Batch::new().without_size_limit().with_deferred_sync();
@@ -341,6 +351,7 @@ impl DeadLetterQueue {
             self.writing.lock().insert(number);
             (number, evicted)
         };
+        self.values.add_letter(number, &row.message);
         let key = Table::DeadLetter.key(self.store.hash, number);
         batch = batch.put(key.clone(), encode_row(&key, row));
         for (number, _) in &evicted {

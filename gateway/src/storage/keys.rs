@@ -3,6 +3,7 @@
 //! ```text
 //! P H(route) seq u64              spooled message
 //! D H(route) seq u64              dead letter
+//! K H(route) key u64              key of a value that dead letters would replace
 //! Y H(queue) id u64               durable subscription of a queue
 //! X original key                  damaged row (quarantine)
 //! ```

@@ -13,7 +13,9 @@ use weida_engine::store::{Batch, ClockReading, KeyRange, SingleRow, StoreClock, 
 use weida_engine::{RouteId, Store, StoreError};
 
 use super::clock;
-use super::dead_letter::{DeadLetterIndex, DeadLetterQueue, IndexLimits, SharedRoom};
+use super::dead_letter::{
+    DeadLetterIndex, DeadLetterQueue, IndexLimits, SharedRoom, TrackedKey, TrackedValues,
+};
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::moves::PendingMoves;
 use super::route_storage::RouteStorage;
@@ -24,6 +26,9 @@ use super::spool::Spool;
 /// Limits of one scan.
 const PAGE_ROWS: usize = 32;
 const PAGE_BYTES: u64 = 1 << 20;
+
+/// The most rows that one write deletes.
+const DELETE_ROWS: usize = 1024;
 
 /// How many bytes at the start of each spool are read at startup.
 const SAMPLE_BYTES: usize = 1 << 20;
@@ -62,6 +67,7 @@ struct RecoveredRoute {
     /// When the first message of the spool arrived, by the store's clock.
     first_received_at: Option<u64>,
     dead_letters: DeadLetterIndex,
+    value_keys: HashMap<u64, TrackedKey>,
     /// The key of an undecodable row, until it has been reported under the route's name.
     undecodable: Option<Bytes>,
 }
@@ -100,6 +106,7 @@ impl Persistence {
         };
         let mut recovered = scanner.spools().await?;
         scanner.dead_letters(&mut recovered).await?;
+        scanner.value_keys(&mut recovered).await?;
         for (route, key) in scanner.undecodable {
             recovered.entry(route).or_default().undecodable = Some(key);
         }
@@ -234,13 +241,17 @@ impl Persistence {
         if let Some(dead_letters) = routes.dead_letters.get(&key) {
             return Arc::clone(dead_letters);
         }
-        let index = routes.recovered.get_mut(&key);
-        let mut index = index.map_or_else(DeadLetterIndex::default, |recovered| {
-            std::mem::take(&mut recovered.dead_letters)
-        });
+        let mut index = DeadLetterIndex::default();
+        let mut value_keys = HashMap::new();
+        if let Some(recovered) = routes.recovered.get_mut(&key) {
+            index = std::mem::take(&mut recovered.dead_letters);
+            value_keys = std::mem::take(&mut recovered.value_keys);
+        }
         index.limits = self.index_limits;
+        let values = TrackedValues::new(value_keys, self.index_limits.max_value_keys());
         let room = self.is_durable.then(|| Arc::clone(&self.dead_letter_room));
-        let dead_letters = DeadLetterQueue::new(self.route_store(&mut routes, route), index, room);
+        let store = self.route_store(&mut routes, route);
+        let dead_letters = DeadLetterQueue::new(store, index, values, room);
         routes.dead_letters.insert(key, Arc::clone(&dead_letters));
         dead_letters
     }
@@ -368,6 +379,33 @@ impl TableScanner<'_> {
             let recovered = routes.entry(route).or_default();
             self.dead_letter_queue(route, first, recovered).await?;
             range = range.after(&table.key(route, u64::MAX));
+        }
+        Ok(())
+    }
+
+    /// Loads the tracked keys of dead letters, and deletes those of routes without messages.
+    async fn value_keys(
+        &mut self,
+        routes: &mut HashMap<RouteHash, RecoveredRoute>,
+    ) -> Result<(), StoreError> {
+        let table = Table::ValueKey;
+        let mut unused = Vec::new();
+        let visit = |route: RouteHash, key: u64, row: Option<(TrackedKey, usize)>| match (
+            routes.get_mut(&route),
+            row,
+        ) {
+            (Some(recovered), Some((row, _))) => {
+                recovered.value_keys.insert(key, row);
+            }
+            (Some(_), None) => {}
+            (None, _) => unused.push(table.key(route, key)),
+        };
+        self.visit(table, table.all(), usize::MAX, visit).await?;
+        for keys in unused.chunks(DELETE_ROWS) {
+            let batch = Batch::new().with_deferred_sync();
+            let batch = keys.iter().cloned().fold(batch, Batch::delete);
+            // Rows that stay are deleted at the next start.
+            let _: Result<(), StoreError> = async { self.store.batch(batch).await?.await }.await;
         }
         Ok(())
     }

@@ -114,6 +114,7 @@ const fn is_state(key: &[u8], value: &[u8]) -> bool {
         | Table::Filter
         | Table::Will
         | Table::Received
+        | Table::ValueKey
         | Table::Forwarded => true,
         // An entry of a session's queue contains its message or refers to it.
         Table::Queue | Table::Group => value.len() <= MAX_REFERENCE_BYTES,

@@ -7,12 +7,13 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 use weida_engine::engine::{
-    DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
+    DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture,
+    StoreUnavailable, ValueTracker,
 };
 use weida_engine::store::StoreClock;
 use weida_engine::{DeadLetterInfo, Envelope, Outcome, SourceKind, SourceMode, StoreError, Terms};
 
-use super::dead_letter::DeadLetterQueue;
+use super::dead_letter::{DeadLetterQueue, TrackedValues};
 use super::moves::PendingMoves;
 use super::route_store::{ScopedStore, StoreLimit};
 use super::row::MessageRow;
@@ -168,6 +169,8 @@ impl RouteStore for RouteStorage {
     }
 
     fn dead_letter(&self, mut dead_letter: DeadLetter) -> StoreFuture<'_, ()> {
+        // The key is that of the message in its final form.
+        let value_key = self.dead_letters.values.key(&dead_letter.envelope);
         let mut original = Arc::unwrap_or_clone(dead_letter.envelope).into_original();
         // A replay starts the timeout again.
         original.deliver_by = None;
@@ -188,12 +191,18 @@ impl RouteStore for RouteStorage {
                 }
             }
             let row = dead_letter.row.map(|seq| self.spool.key(seq));
-            self.dead_letters.push(&dead_letter, row, &bounds).await
+            self.dead_letters
+                .push(&dead_letter, value_key, row, &bounds)
+                .await
         })
     }
 
     fn overflow_room(&self) -> Option<(usize, u64)> {
         self.dead_letters
             .overflow_room(&self.settings.load().bounds)
+    }
+
+    fn value_tracker(&self) -> Option<Arc<dyn ValueTracker>> {
+        Some(Arc::<TrackedValues>::clone(&self.dead_letters.values))
     }
 }

@@ -30,6 +30,9 @@ use super::route_store::ScopedStore;
 /// The version that rows are written with.
 const VERSION: u8 = FORMAT_VERSION as u8;
 
+/// The entry among the name values of a dead letter that holds its [`MessageRow::value_key`].
+const VALUE_KEY: &str = "@value-key";
+
 pub(crate) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
     const INFALLIBLE: &str = "a derived value is written into memory";
     let size = postcard::serialize_with_flavor(row, postcard::ser_flavors::Size::default());
@@ -212,6 +215,26 @@ impl<'a> MessageRow<'a> {
             name_values: envelope.name_values.clone(),
             is_part: envelope.is_part,
             arrival: envelope.arrival,
+        }
+    }
+
+    /// Returns the hash of the key whose value a dead letter would replace, and the message's
+    /// [arrival](Envelope::arrival_nanos).
+    pub(crate) fn value_key(&self) -> Option<(u64, u64)> {
+        let key = u64::from_str_radix(self.name_values.get(VALUE_KEY)?, 16).ok()?;
+        Some((key, self.arrival?.get()))
+    }
+
+    /// Sets or removes the [`value_key`](Self::value_key).
+    pub(crate) fn set_value_key(&mut self, key: Option<u64>, arrival: u64) {
+        self.name_values.retain(|name, _| name != VALUE_KEY);
+        if let Some(key) = key
+            && self
+                .name_values
+                .push(VALUE_KEY, &format!("{key:x}"))
+                .is_ok()
+        {
+            self.arrival = NonZeroU64::new(arrival);
         }
     }
 

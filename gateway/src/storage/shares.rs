@@ -23,7 +23,7 @@ const RESERVE_PERCENT: u64 = 1;
 pub(super) fn party_of(key: &[u8]) -> Option<&[u8]> {
     match Table::of(key)? {
         // Each spool, queue and dead-letter queue.
-        Table::Spool | Table::DeadLetter => key.get(..=size_of::<RouteHash>()),
+        Table::Spool | Table::DeadLetter | Table::ValueKey => key.get(..=size_of::<RouteHash>()),
         Table::Queue | Table::Group | Table::Body => Some(b"messages of sessions"),
         Table::Session | Table::Spare | Table::Filter | Table::Will => Some(b"sessions"),
         Table::Retained | Table::Forwarded => Some(b"retained values"),

@@ -3,6 +3,7 @@
 use tokio::time::Instant;
 use tracing::debug;
 use weida_core::PeerIdentity;
+use weida_engine::adapter::ValueKeys;
 use weida_engine::{
     DropCause, Envelope, Headers, Outcome, Reason, Refusal, RetainPolicy, Route, Topic, Via,
 };
@@ -161,6 +162,26 @@ impl PublishConverter {
             });
         }
         properties
+    }
+}
+
+/// The retained messages of a destination, of which each topic has one.
+#[derive(Debug, PartialEq)]
+pub(crate) struct RetainedValues {
+    /// Whether the route retains every message.
+    pub(crate) retain_all: bool,
+}
+
+impl ValueKeys for RetainedValues {
+    fn has_key(&self, route: &Route, envelope: &Envelope) -> bool {
+        let is_retained = self.retain_all
+            || (route.retain == RetainPolicy::AsPublished
+                && (headers::is_retained(envelope) || envelope.is_deletion()));
+        is_retained && !route.expects_reply(envelope)
+    }
+
+    fn key(&self, _: &Route, _: &Envelope) -> Option<Vec<String>> {
+        Some(Vec::new())
     }
 }
 

@@ -7,7 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
-use weida_engine::adapter::{PayloadEncoder, Preview, SinkPreview};
+use weida_engine::adapter::{PayloadEncoder, Preview, SinkPreview, ValueKeys};
 use weida_engine::message::json;
 use weida_engine::{DropCause, Envelope, NameRejected, Route};
 
@@ -280,6 +280,55 @@ fn parse_object(text: &str) -> serde_json::Result<Vec<(&RawValue, &RawValue)>> {
     Ok(fields)
 }
 
+/// Calls `visit` with the name and the JSON of each value that a message has for its row.
+fn for_each_value(
+    route: &Route,
+    envelope: &Envelope,
+    mut visit: impl FnMut(&str, &str),
+) -> Result<(), RowError> {
+    let Some(evaluator) = &route.column_evaluator else {
+        return for_each_field(&envelope.payload, |name, json| {
+            visit(name, json);
+            Ok(())
+        });
+    };
+    for (name, result) in evaluator.columns(envelope)? {
+        visit(name, &value::to_json(&result, value::hex));
+    }
+    Ok(())
+}
+
+/// The columns of `to.key`. Their values are compared without the table, which may be unreachable.
+#[derive(Debug, PartialEq)]
+pub(crate) struct RowKey(pub(crate) Vec<String>);
+
+impl ValueKeys for RowKey {
+    fn key(&self, route: &Route, envelope: &Envelope) -> Option<Vec<String>> {
+        let mut values = vec![None; self.0.len()];
+        let visit = |name: &str, json: &str| {
+            for (column, value) in self.0.iter().zip(&mut values) {
+                // As in a row, the exact name wins over another spelling.
+                if column == name || (value.is_none() && column.eq_ignore_ascii_case(name)) {
+                    *value = key_text(json);
+                }
+            }
+        };
+        for_each_value(route, envelope, visit).ok()?;
+        values.into_iter().collect()
+    }
+}
+
+/// Returns one text for `7`, `7.0` and `"7"`, which select the same row, and `None` for NULL.
+fn key_text(json: &str) -> Option<String> {
+    if json.starts_with('"') {
+        return value::unquote(json).ok().map(Cow::into_owned);
+    }
+    if json.contains('.') && !json.contains(['e', 'E']) {
+        return Some(json.trim_end_matches('0').trim_end_matches('.').to_owned());
+    }
+    (json != "null").then(|| json.to_owned())
+}
+
 /// Shows the row of a message as a JSON object, as far as it is known without the table.
 #[derive(Debug, PartialEq)]
 pub(crate) struct RowPreview {
@@ -290,18 +339,10 @@ impl PayloadEncoder for RowPreview {
     fn encode(&self, route: &Route, envelope: &Envelope) -> Result<Option<Bytes>, NameRejected> {
         let mut fields = Vec::new();
         let mut missing = Vec::from_iter(&self.key);
-        let mut add = |name: &str, json: &str| {
+        for_each_value(route, envelope, |name, json| {
             missing.retain(|key| !key.eq_ignore_ascii_case(name) || json == "null");
             fields.push(format!("{}:{json}", serde_json::Value::from(name)));
-            Ok(())
-        };
-        if let Some(evaluator) = &route.column_evaluator {
-            for (name, result) in evaluator.columns(envelope)? {
-                add(name, &value::to_json(&result, value::hex))?;
-            }
-        } else {
-            for_each_field(&envelope.payload, add)?;
-        }
+        })?;
         if fields.is_empty() {
             return Err(RowError::Empty("of the table".to_owned()).into());
         }

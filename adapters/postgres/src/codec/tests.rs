@@ -2,11 +2,12 @@
 
 use serde_json::{Value, json};
 use tokio::time::Instant;
+use weida_engine::adapter::ValueKeys as _;
 use weida_engine::{Envelope, Route, Template, Topic, WEIDA};
 use weida_time::TimeError;
 
 use super::comparison::Comparison;
-use super::row::{Row, RowError};
+use super::row::{Row, RowError, RowKey};
 use super::statement::statements;
 use super::table::{Column, Mismatch, Table};
 use super::time_text::UnclearTime;
@@ -49,6 +50,24 @@ fn row_of(table: &Table, payload: &'static str, key: &[String]) -> Result<Row, R
     let route = Route::new("r".into(), Template::parse("t", &WEIDA).unwrap());
     let envelope = Envelope::new(Topic::new(&WEIDA, "t"), payload.into(), Instant::now());
     Row::new(&envelope, &route, table, key)
+}
+
+#[test]
+fn messages_for_one_row_have_one_key() {
+    let route = Route::new("r".into(), Template::parse("t", &WEIDA).unwrap());
+    let columns = RowKey(vec!["site".to_owned(), "id".to_owned()]);
+    for (payload, expected) in [
+        (r#"{"site": "a", "id": 70, "b": 1}"#, Some("a 70")),
+        (r#"{"id": "70", "site": "\u0061"}"#, Some("a 70")),
+        (r#"{"SITE": "a", "id": 70.0, "ID": 8}"#, Some("a 70")),
+        (r#"{"site": "a", "id": null}"#, None),
+        (r#"{"id": 70}"#, None),
+        ("70", None),
+    ] {
+        let envelope = Envelope::new(Topic::new(&WEIDA, "t"), payload.into(), Instant::now());
+        let key = columns.key(&route, &envelope).map(|parts| parts.join(" "));
+        assert_eq!(key.as_deref(), expected, "{payload}");
+    }
 }
 
 #[test]

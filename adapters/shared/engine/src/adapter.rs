@@ -54,7 +54,7 @@ pub use self::caps::{
     Acks, DeadLetterOverflow, Exchange, Flow, GraphNode, Handover, HttpRequests, InstanceCaps,
     Origin, OwnPath, PayloadEncoder, Place, Preview, ReadAhead, Receiver, Rejections, Replies,
     Senders, SinkCaps, SinkOrder, SinkPreview, SinkTexts, SourceCaps, SourceTexts, SourceTopics,
-    Spread, Subscriptions, Support, TextTemplate,
+    Spread, Subscriptions, Support, TextTemplate, ValueKeys,
 };
 pub use self::component::{
     ClientSession, Component, ComponentError, PreparedReload, Reload, ReloadPlan, Reloadable, Task,

@@ -67,6 +67,7 @@ pub(crate) use self::state::{OutcomeClass, classify};
 pub use self::state::{Progress, Status};
 pub use self::store::{
     DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
+    ValueTracker,
 };
 use crate::message::envelope::Envelope;
 use crate::message::outcome::{Outcome, Reason};
@@ -267,6 +268,7 @@ impl Engine {
         let now = Instant::now();
         let spool = store.as_ref().map(|store| store.recovered());
         let mut core = RouteCore::new(id.clone(), spool, limits, now);
+        core.values = store.as_ref().and_then(|store| store.value_tracker());
         if let Some(arrival) = store.as_ref().and_then(|store| store.first_recovered_at()) {
             core.set_oldest_row(arrival);
         }

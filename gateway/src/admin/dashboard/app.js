@@ -376,6 +376,12 @@ async function replay(route, path) {
   return request(path, "POST");
 }
 
+/** Returns the sentences about the dead letters of a replay that have, or may have, a newer value. */
+function replayNotes({ superseded, unchecked }) {
+  const kept = superseded ? ` Kept ${plural(superseded, "dead letter")} that would overwrite a newer value.` : "";
+  return kept + (unchecked ? ` ${plural(unchecked, "message")} with an unknown key may overwrite a newer value.` : "");
+}
+
 /** Returns a group of dead letters as the page shows it, and the query that selects no newer one. */
 function shownGroup(route, group) {
   const shown = items("reasons").find((item) => item.id === group && item.newest.route === route);
@@ -412,13 +418,13 @@ const ACTIONS = {
     return ended > 0 ? "Session deleted." : "The client has connected again, so its session was kept.";
   },
   async replay(id) {
-    await replay(id.slice(0, id.lastIndexOf(".")), `/api/v1/deadletters/${encode(id)}:replay`);
-    return "Message queued for replay.";
+    const result = await replay(id.slice(0, id.lastIndexOf(".")), `/api/v1/deadletters/${encode(id)}:replay`);
+    return `${result.messages ? "Message queued for replay." : ""}${replayNotes(result)}`.trim();
   },
   async "replay-all"(route, group) {
     const query = group ? shownGroup(route, group).query : new URLSearchParams({ route });
-    const { messages } = await replay(route, `/api/v1/deadletters:replay?${query}`);
-    return `Messages queued for replay: ${messages}.`;
+    const result = await replay(route, `/api/v1/deadletters:replay?${query}`);
+    return `Messages queued for replay: ${result.messages}.${replayNotes(result)}`;
   },
   async discard(id) {
     const { route, topic } = items("deadletters").find((letter) => letter.id === id);

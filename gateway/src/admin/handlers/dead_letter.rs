@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use axum::extract::{ConnectInfo, Path, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Json};
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
@@ -20,8 +21,8 @@ use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
 use crate::config::Role;
 use crate::monitor::GatewayState;
-use crate::route::RouteHandle;
 use crate::route::tap::shown_header;
+use crate::route::{NewerValues, RouteHandle};
 use crate::storage::{DeadLetterQueue, StoredDeadLetter, Unindexed};
 
 /// A dead letter.
@@ -141,6 +142,18 @@ pub(crate) struct Selection {
     group: Option<String>,
     /// Restricts the action to the dead letter with this ID and older ones.
     up_to: Option<String>,
+    /// Set to `true` to replay also the dead letters that overwrite a newer value of their key.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Replay query parameters.
+#[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ReplayQuery {
+    /// Set to `true` to replay the dead letter even if it overwrites a newer value of its key.
+    #[serde(default)]
+    force: bool,
 }
 
 /// Dead letter group query parameters.
@@ -162,7 +175,21 @@ pub(crate) struct DeadLetterGroupView {
     newest: DeadLetterView,
 }
 
-/// Result of a replay or discard request.
+/// Result of a replay request.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct Replayed {
+    /// Number of messages that are queued for replay.
+    pub(crate) messages: usize,
+    /// Number of dead letters that stay, because a newer message was delivered under their key: that
+    /// of a table's row, of a bucket or of a retained message. `force` replays them.
+    #[serde(default)]
+    pub(crate) superseded: usize,
+    /// Number of the queued messages that may overwrite a newer value, because their key is unknown.
+    #[serde(default)]
+    pub(crate) unchecked: usize,
+}
+
+/// Result of a discard request.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Done {
     /// Number of messages affected.
@@ -322,39 +349,46 @@ pub(in crate::admin) async fn discard(
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
 ) -> Result<Json<Done>, Problem> {
-    apply_to_one(&state, &caller, &id, "discard").await
+    discard_one(&state, &caller, &id).await.map(Json)
 }
 
 /// Resends a dead letter.
 #[utoipa::path(post, path = "/api/v1/deadletters/{id}:replay", tag = "deadletters",
     operation_id = "replay_dead_letter",
-    params(("id" = String, Path, description = "dead letter ID")),
-    responses((status = 200, body = Done), (status = 404)))]
+    params(("id" = String, Path, description = "dead letter ID"), ReplayQuery),
+    responses((status = 200, body = Replayed), (status = 404)))]
 pub(in crate::admin) async fn apply_action(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(segment): Path<String>,
-) -> Result<Json<Done>, Problem> {
-    let Some((id, action)) = segment.rsplit_once(':') else {
-        return Err(Problem::malformed(
+    ApiQuery(query): ApiQuery<ReplayQuery>,
+) -> Result<Response, Problem> {
+    match segment.rsplit_once(':') {
+        Some((id, "replay")) => {
+            let (name, number) = parse_id(id)?;
+            let route = find(&state, name)?;
+            let result = replay(&state, &caller, &route, vec![number], None, query.force).await;
+            if result.messages + result.superseded == 0 {
+                return Err(Problem::unknown("dead letter", id));
+            }
+            Ok(Json(result).into_response())
+        }
+        Some((id, "discard")) => Ok(Json(discard_one(&state, &caller, id).await?).into_response()),
+        Some((_, other)) => Err(Problem::unknown("dead letter action", other)),
+        None => Err(Problem::malformed(
             "missing action: append `:replay` or `:discard`",
-        ));
-    };
-    apply_to_one(&state, &caller, id, action).await
+        )),
+    }
 }
 
-async fn apply_to_one(
-    state: &GatewayState,
-    caller: &Caller,
-    id: &str,
-    action: &str,
-) -> Result<Json<Done>, Problem> {
+async fn discard_one(state: &GatewayState, caller: &Caller, id: &str) -> Result<Done, Problem> {
     let (name, number) = parse_id(id)?;
     let route = find(state, name)?;
-    let result = apply(state, caller, &route, action, vec![number], None).await?;
-    match result.messages {
+    let messages = dead_letter_queue(&route)?.discard_all(vec![number]).await;
+    audit(state, caller, &route, "discard", messages);
+    match messages {
         0 => Err(Problem::unknown("dead letter", id)),
-        _ => Ok(Json(result)),
+        _ => Ok(Done { messages }),
     }
 }
 
@@ -362,13 +396,19 @@ async fn apply_to_one(
 /// message also retries it.
 #[utoipa::path(post, path = "/api/v1/deadletters:replay", tag = "deadletters",
     operation_id = "replay_dead_letters", params(Selection),
-    responses((status = 200, body = Done), (status = 400), (status = 404)))]
+    responses((status = 200, body = Replayed), (status = 400), (status = 404)))]
 pub(in crate::admin) async fn replay_all(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
+    ConnectInfo(client): ConnectInfo<ClientInfo>,
     ApiQuery(query): ApiQuery<Selection>,
-) -> Result<Json<Done>, Problem> {
-    apply_to_all(&state, &caller, &query, "replay").await
+) -> Result<Json<Replayed>, Problem> {
+    // Counting the superseded dead letters reads all of them, like a discard.
+    client.wait_for_discard();
+    let route = query.route(&state)?;
+    let (numbers, rest) = query.dead_letters(&route)?;
+    let result = replay(&state, &caller, &route, numbers, rest, query.force).await;
+    Ok(Json(result))
 }
 
 /// Permanently deletes all dead letters of a route, or one group.
@@ -382,62 +422,80 @@ pub(in crate::admin) async fn discard_all(
     ApiQuery(query): ApiQuery<Selection>,
 ) -> Result<Json<Done>, Problem> {
     client.wait_for_discard();
-    apply_to_all(&state, &caller, &query, "discard").await
+    let route = query.route(&state)?;
+    let (numbers, rest) = query.dead_letters(&route)?;
+    let queue = dead_letter_queue(&route)?;
+    let messages = queue.discard_selected(numbers, rest).await;
+    audit(&state, &caller, &route, "discard", messages);
+    Ok(Json(Done { messages }))
 }
 
-async fn apply_to_all(
+impl Selection {
+    fn route(&self, state: &GatewayState) -> Result<Arc<RouteHandle>, Problem> {
+        match &self.route {
+            Some(name) => find(state, name),
+            None => Err(Problem::malformed("missing route: add `?route=NAME`")),
+        }
+    }
+
+    /// Returns the numbers of the indexed dead letters, and a cursor for the rest.
+    fn dead_letters(&self, route: &RouteHandle) -> Result<(Vec<u64>, Option<Unindexed>), Problem> {
+        let (mut numbers, mut rest) = match (route.dead_letters(), &self.group) {
+            (None, _) => (Vec::new(), None),
+            (Some(queue), None) => queue.select(None),
+            (Some(queue), Some(group)) => {
+                let id = group
+                    .parse()
+                    .map_err(|_| Problem::unknown("dead letter group", group))?;
+                queue.select(Some(id))
+            }
+        };
+        if let Some(id) = &self.up_to {
+            let (owner, newest) = parse_id(id)?;
+            if self.route.as_deref() != Some(owner) {
+                return Err(Problem::unknown("dead letter of this route", id));
+            }
+            numbers.retain(|number| *number <= newest);
+            rest = rest.map(|rest| rest.up_to(newest));
+        }
+        Ok((numbers, rest))
+    }
+}
+
+async fn replay(
     state: &GatewayState,
     caller: &Caller,
-    query: &Selection,
-    action: &str,
-) -> Result<Json<Done>, Problem> {
-    let Some(name) = &query.route else {
-        return Err(Problem::malformed("missing route: add `?route=NAME`"));
+    route: &RouteHandle,
+    numbers: Vec<u64>,
+    rest: Option<Unindexed>,
+    force: bool,
+) -> Replayed {
+    let resumed = usize::from(route.engine().is_halted());
+    route.engine().resume();
+    let newer_values = if force {
+        NewerValues::Overwrite
+    } else {
+        NewerValues::Keep
     };
-    let route = find(state, name)?;
-    let (mut numbers, mut rest) = match (route.dead_letters(), &query.group) {
-        (None, _) => (Vec::new(), None),
-        (Some(queue), None) => queue.select(None),
-        (Some(queue), Some(group)) => {
-            let id = group
-                .parse()
-                .map_err(|_| Problem::unknown("dead letter group", group))?;
-            queue.select(Some(id))
-        }
-    };
-    if let Some(id) = &query.up_to {
-        let (owner, newest) = parse_id(id)?;
-        if owner != name {
-            return Err(Problem::unknown("dead letter of this route", id));
-        }
-        numbers.retain(|number| *number <= newest);
-        rest = rest.map(|rest| rest.up_to(newest));
+    let counts = route
+        .replay(numbers, rest, newer_values, &state.routes())
+        .await;
+    let messages = resumed + counts.queued;
+    audit(state, caller, route, "replay", messages);
+    Replayed {
+        messages,
+        superseded: counts.superseded,
+        unchecked: counts.unchecked,
     }
-    apply(state, caller, &route, action, numbers, rest)
-        .await
-        .map(Json)
 }
 
-async fn apply(
+fn audit(
     state: &GatewayState,
     caller: &Caller,
     route: &RouteHandle,
     action: &str,
-    numbers: Vec<u64>,
-    rest: Option<Unindexed>,
-) -> Result<Done, Problem> {
-    let messages = match action {
-        "replay" => {
-            let resumed = usize::from(route.engine().is_halted());
-            route.engine().resume();
-            resumed + route.replay(numbers, rest, &state.routes()).await
-        }
-        "discard" => {
-            let queue = dead_letter_queue(route)?;
-            queue.discard_selected(numbers, rest).await
-        }
-        other => return Err(Problem::unknown("dead letter action", other)),
-    };
+    messages: usize,
+) {
     info!(
         code = "ADM005", route = %route.name(), action, messages, by = %caller,
         "operator replayed or discarded dead letters"
@@ -445,5 +503,4 @@ async fn apply(
     let event = format!("deadletter-{action}");
     let details = json!({ "route": route.name().as_str(), "messages": messages });
     caller.audit(state, &event, details);
-    Ok(Done { messages })
 }

@@ -7,6 +7,7 @@ use weida_engine::{
 };
 
 use super::{REJECTED, SECOND, SPILL, TestRoute, open_persistence};
+use crate::route::NewerValues;
 use crate::storage::tests::{FaultyStore, list};
 
 pub(super) fn message(payload: &str) -> Envelope {
@@ -60,7 +61,13 @@ impl TestRoute {
 
     pub(super) async fn replay_all(&mut self) -> Vec<String> {
         let numbers = self.handle.dead_letters().unwrap().numbers();
-        assert!(self.handle.replay(numbers, None, &[]).await > 0);
+        assert!(
+            self.handle
+                .replay(numbers, None, NewerValues::Keep, &[])
+                .await
+                .queued
+                > 0
+        );
         self.receive(Outcome::Receipt).await
     }
 }
@@ -229,7 +236,14 @@ async fn spooled_message_is_dead_lettered_as_it_arrived() {
     let fixed = "transform = 'json.n + json.id'\nto.topic = '{meta.site}.{json.id}'";
     let mut route = TestRoute::restart(&disk, fixed).await;
     let dead_letters = route.handle.dead_letters().unwrap().numbers();
-    assert_eq!(route.handle.replay(dead_letters, None, &[]).await, 1);
+    assert_eq!(
+        route
+            .handle
+            .replay(dead_letters, None, NewerValues::Keep, &[])
+            .await
+            .queued,
+        1
+    );
     route.sink.set_state(ConnectionState::Connected);
     let mut batch = Vec::new();
     route.sink.recv_many(&mut batch, 1).await;

@@ -21,7 +21,13 @@ impl TestRoute {
 
     async fn replay_group(&self, group: Option<u64>) {
         let (numbers, rest) = self.handle.dead_letters().unwrap().select(group);
-        assert!(self.handle.replay(numbers, rest, &[]).await > 0);
+        assert!(
+            self.handle
+                .replay(numbers, rest, NewerValues::Keep, &[])
+                .await
+                .queued
+                > 0
+        );
     }
 
     /// Connects the sink, confirms each batch at once, and returns the numbers of the messages.

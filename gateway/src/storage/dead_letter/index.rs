@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
+use std::ops::RangeInclusive;
 
 use tokio::time::Instant;
 use weida_engine::DropCause;
@@ -56,6 +57,12 @@ impl IndexLimits {
             max_overflow: entries,
             ..default
         }
+    }
+
+    /// Returns the most [keys](super::values) that a route tracks. They take about as much memory as
+    /// its index.
+    pub(crate) const fn max_value_keys(self) -> usize {
+        self.max_indexed * 4
     }
 }
 
@@ -191,6 +198,17 @@ impl DeadLetterIndex {
         self.tail_start().is_some_and(|start| start <= number)
             && !self.rows.contains_key(&number)
             && !self.busy.contains(&number)
+    }
+
+    /// Returns a test of whether a range may contain the number of a dead letter, or of a busy one.
+    pub(super) fn may_have_numbers(&self) -> impl Fn(&RangeInclusive<u64>) -> bool {
+        let busy = BTreeSet::from_iter(self.busy.iter().copied());
+        move |numbers| {
+            self.tail_start()
+                .is_some_and(|start| start <= *numbers.end())
+                || self.rows.range(numbers.clone()).next().is_some()
+                || busy.range(numbers.clone()).next().is_some()
+        }
     }
 
     /// Returns how many more dead letters can be indexed.

@@ -12,7 +12,7 @@ const PAGE_ROWS: usize = 256;
 const MAX_GAP: u64 = 8;
 
 /// The dead letters that were not indexed when they were selected.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Unindexed {
     numbers: Range<u64>,
     group: Option<u64>,

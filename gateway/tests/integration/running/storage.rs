@@ -316,6 +316,31 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
 }
 
 #[test]
+fn replay_overwrites_a_newer_retained_message_only_if_it_is_forced() {
+    let (gateway, socket) = with_route_keys("overflow = 'block'", "");
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
+    let mut confirm = |reason| {
+        let publish = broker.receive(0x33);
+        broker.send(0x40, &[publish[3], publish[4], reason]);
+        publish
+    };
+    for (payload, reason) in [("open", 0x99), ("closed", SUCCESS)] {
+        client.send(0x33, &[b"\0\x01t\0\x01\0", payload.as_bytes()].concat());
+        confirm(reason);
+        client.receive(0x40);
+    }
+    for command in ["routes dead replay out", "routes dead replay out --id 0"] {
+        let output = gateway.stdout_of(command);
+        assert!(output.starts_with("0 messages queued"), "{output}");
+        assert!(output.contains("\n1 not replayed"), "{output}");
+    }
+    gateway.stdout_of("routes dead replay out --force");
+    assert!(confirm(SUCCESS).ends_with(b"open"));
+    wait_until(|| gateway.get("routes/out")["dead_letters"] == 0);
+}
+
+#[test]
 fn replay_does_not_reach_a_name_that_is_denied_to_the_sender() {
     let (gateway, socket) = with_route_keys("overflow = 'block'", "");
     let mut broker = accept_mqtt(&socket);

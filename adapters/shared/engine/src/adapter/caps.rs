@@ -18,7 +18,7 @@ mod source;
 
 use std::path::PathBuf;
 
-pub use self::format::{PayloadEncoder, Preview, SinkPreview, TextTemplate};
+pub use self::format::{PayloadEncoder, Preview, SinkPreview, TextTemplate, ValueKeys};
 pub use self::origin::{Acks, Flow, HttpRequests, Origin, Senders};
 pub use self::sink::{Handover, Receiver, Replies, SinkCaps, SinkOrder, SinkTexts, Spread};
 pub use self::source::{ReadAhead, Rejections, SourceCaps, SourceTexts, SourceTopics};

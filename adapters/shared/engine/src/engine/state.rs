@@ -13,7 +13,8 @@
 //! 1. [`admission`] decides whether it waits at its source, enters memory or goes to disk, and
 //!    [`admit`] gives it a sequence number. [`report`] may filter or delay it.
 //! 2. [`spill`] and [`rows`] write it to the spool if necessary, and [`read`] brings it back.
-//! 3. [`dispatch`] hands it to the sink, and [`complete`] handles the outcome.
+//! 3. [`dispatch`] hands it to the sink, unless it is a [`superseded`] replay, and [`complete`]
+//!    handles the outcome.
 //! 4. After a failure, [`retry`] makes its key wait, or [`reject`] dead-letters it. [`isolate`]
 //!    takes the messages of waiting keys out of memory, and [`timers`] expires them.
 //!
@@ -93,12 +94,14 @@ mod spool;
 mod spool_lock;
 mod spool_policy;
 mod status;
+mod superseded;
 mod throttle;
 mod ticks;
 mod timers;
 mod turns;
 mod window;
 
+use std::cell::OnceCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -140,7 +143,7 @@ use super::counters::Counters;
 use super::dedup::DedupCache;
 use super::guarantee::KeepingReaders;
 use super::settings::{Ordering, RouteSettings, SpoolPlan, Spooling, WhenSlow};
-use super::store::SpoolContents;
+use super::store::{SpoolContents, ValueTracker};
 use super::{ConnectionState, Span};
 use crate::engine::ack::AckTag;
 use crate::message::envelope::Envelope;
@@ -214,6 +217,7 @@ pub(crate) struct RouteCore {
 
     evidence: Evidence,
     dead_letters: PendingDeadLetters,
+    pub(super) values: Option<Arc<dyn ValueTracker>>,
     spool_policy: SpoolPolicy,
     spool: Spool,
     backlog: Backlog,
@@ -418,6 +422,7 @@ impl RouteCore {
             send_lists: SendLists::default(),
             evidence: Evidence::default(),
             dead_letters: PendingDeadLetters::default(),
+            values: None,
             backlog: Backlog::new(&found, now),
             adopted_rows: AdoptedRows::new(&found),
             spool: Spool::new(found.range),
@@ -754,6 +759,7 @@ impl RouteCore {
         self.shares.add(message.sender, size);
         self.entries.insert(Entry {
             key: key_of(&envelope, &self.settings),
+            value_key: OnceCell::new(),
             sender: message.sender,
             turn: 0,
             has_passed_backlog: false,

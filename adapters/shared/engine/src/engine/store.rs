@@ -50,6 +50,28 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     fn overflow_room(&self) -> Option<(usize, u64)> {
         None
     }
+
+    /// Returns the record of the values that are newer than the store's dead letters, if it keeps one.
+    fn value_tracker(&self) -> Option<Arc<dyn ValueTracker>> {
+        None
+    }
+}
+
+/// Remembers the newest message that was delivered under each [key](crate::adapter::ValueKeys) that
+/// has dead letters. The route's lock is held during each call.
+pub trait ValueTracker: Send + Sync + fmt::Debug {
+    /// Returns the hash of a message's key, if it has one.
+    fn key(&self, envelope: &Envelope) -> Option<u64>;
+
+    /// Starts tracking the key of a message that may become a dead letter.
+    fn track(&self, envelope: &Envelope);
+
+    /// Records a delivered message, if its key is tracked.
+    fn record_delivery(&self, envelope: &Envelope);
+
+    /// Returns whether a message that arrived after `arrival` was delivered under `key`. The unit is
+    /// that of [`Envelope::arrival_nanos`].
+    fn is_superseded(&self, key: u64, arrival: u64) -> bool;
 }
 
 /// The result of a [`RouteStore`] call.

@@ -4,6 +4,7 @@ mod arrival;
 mod claims;
 mod deletion;
 mod original;
+mod replay;
 mod sample;
 mod session_row;
 mod source;

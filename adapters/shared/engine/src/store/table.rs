@@ -45,6 +45,8 @@ tables! {
     Group = b'G',
     /// QoS 2 messages that an MQTT client has not released.
     Received = b'I',
+    /// The keys of the values that dead letters would replace at their destination.
+    ValueKey = b'K',
     /// Metadata of the whole store, such as its clock.
     Meta = b'M',
     /// The state of routes' sources, such as stream positions.

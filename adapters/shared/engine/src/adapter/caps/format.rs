@@ -63,3 +63,19 @@ pub trait SinkPreview: DynEq + Send + Sync + fmt::Debug {
 }
 
 compare_by_value!(SinkPreview);
+
+/// Identifies the value that a message replaces at a destination that keeps one value for each key,
+/// such as a table's row or a retained message. A replay does not overwrite a newer value.
+pub trait ValueKeys: DynEq + Send + Sync + fmt::Debug {
+    /// Returns whether the message replaces a value. This is called for every message, so it must be
+    /// cheap.
+    fn has_key(&self, _route: &Route, _envelope: &Envelope) -> bool {
+        true
+    }
+
+    /// Returns the parts of the key besides the message's [name](Route::destination_name), or `None`
+    /// if they cannot be computed.
+    fn key(&self, route: &Route, envelope: &Envelope) -> Option<Vec<String>>;
+}
+
+compare_by_value!(ValueKeys);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::{
     GraphNode, OwnPath, PayloadEncoder, Place, SinkPreview, SourceCaps, Support, TextTemplate,
+    ValueKeys,
 };
 use crate::engine::Unroutable;
 use crate::message::envelope::Deletions;
@@ -41,6 +42,8 @@ pub struct SinkCaps {
     pub columns: Vec<(String, String)>,
     /// What a deletion means to the destination.
     pub deletions: Deletions,
+    /// Set if the destination may keep one value for each key.
+    pub value_keys: Option<Arc<dyn ValueKeys>>,
     /// How the messages spread over the destination.
     pub spread: Spread,
     /// The destination names that messages must not be mapped to.
@@ -191,6 +194,7 @@ impl SinkCaps {
             outcome_expression: None,
             columns: Vec::new(),
             deletions: Deletions::EmptyMessage,
+            value_keys: None,
             spread: Spread::ByTopic,
             reserved: ReservedNames::NONE,
             replies: Replies::ToRequests,

@@ -471,7 +471,11 @@ impl RouteCore {
         {
             outcome = accepted.outcome;
         }
-        if self.settings.report.is_some() && classify(&outcome) != OutcomeClass::Delivered {
+        if classify(&outcome) == OutcomeClass::Delivered {
+            if let Some(values) = &self.values {
+                values.record_delivery(&entry.envelope);
+            }
+        } else if self.settings.report.is_some() {
             self.reports.forget_value(entry);
         }
         let action = action(&outcome, !entry.guarantee().resends());

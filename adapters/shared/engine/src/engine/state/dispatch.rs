@@ -127,7 +127,7 @@ impl RouteCore {
             if self.may_expire && self.expire(index, now) {
                 continue;
             }
-            if self.finish_if_accepted(index, now) {
+            if self.finish_if_accepted(index, now) || self.reject_if_superseded(index, now) {
                 continue;
             }
             let dedup_id = self.entries[index].dedup_id(self.dedup.as_ref());

@@ -3,6 +3,7 @@
 //! [`State`] says where the message is, [`Row`] whether the spool has a copy, and [`Ownership`] whether
 //! its source has one. [`history`](super::history) has the results of its earlier attempts.
 
+use std::cell::OnceCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ pub(super) struct Entry {
     pub(super) envelope: Arc<Envelope>,
     pub(super) seq: u64,
     pub(super) key: u64,
+    /// The key of its value at the destination, once a [replay](super::superseded) has needed it.
+    pub(super) value_key: OnceCell<Option<u64>>,
     pub(super) sender: Sender,
     /// See [`turns`](super::turns). 0 until the entry is queued.
     pub(super) turn: u64,

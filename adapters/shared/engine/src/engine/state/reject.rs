@@ -65,6 +65,10 @@ impl RouteCore {
             }
             // A spooled message has been acknowledged, so its source cannot take it back.
             DeadLetterTarget::Source | DeadLetterTarget::Store if self.has_store => {
+                // A later message of its key can be delivered before the dead letter is written.
+                if let Some(values) = &self.values {
+                    values.track(&entry.envelope);
+                }
                 let entry = &mut self.entries[index];
                 self.dead_letters.insert(index, entry, cause, reason, false);
             }

@@ -198,6 +198,10 @@ impl RouteCore {
                 self.reject(index, outcome, cause, reason, now);
             }
             None => {
+                // Other topics pass this message, and can write its key before it is dead-lettered.
+                if let Some(values) = &self.values {
+                    values.track(&self.entries[index].envelope);
+                }
                 self.retry(index, Some((WaitCause::Uncertain, reason)), now);
                 // A route that stops at an undeliverable message must never pass one.
                 if self.settings.dead_letter != DeadLetterTarget::Stop
