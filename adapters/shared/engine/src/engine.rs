@@ -270,7 +270,7 @@ impl Engine {
         let mut core = RouteCore::new(id.clone(), spool, limits, now);
         core.values = store.as_ref().and_then(|store| store.value_tracker());
         if let Some(arrival) = store.as_ref().and_then(|store| store.first_recovered_at()) {
-            core.set_oldest_row(arrival);
+            core.backlog.set_oldest(arrival);
         }
         Self(Arc::new(Inner {
             shared: Mutex::new(Shared {
@@ -367,7 +367,7 @@ impl Engine {
                 shared.core.settle(now);
                 requests.extend(std::iter::from_fn(|| shared.core.poll_store()));
                 if let Some(store) = store {
-                    store.set_spooled_bytes(shared.core.backlog().bytes());
+                    store.set_spooled_bytes(shared.core.backlog.bytes());
                 }
                 shared.timer_deadline = shared.core.poll_timeout(now);
                 shared.has_store_calls = !calls.is_empty() || !requests.is_empty();
@@ -406,7 +406,7 @@ impl Engine {
         };
         let changed = self.update(|shared, _| {
             shared.is_paused_for_reload = false;
-            shared.core.set_pause(pause)
+            shared.core.controls.set_pause(pause)
         });
         changed.unwrap_or(false)
     }
@@ -416,7 +416,7 @@ impl Engine {
     pub fn pause_input(&self) {
         self.update(|shared, _| {
             if !shared.core.controls.is_paused() {
-                shared.core.set_pause(Pause::Input);
+                shared.core.controls.set_pause(Pause::Input);
             }
         });
     }
@@ -425,7 +425,7 @@ impl Engine {
     /// `the login "user:ann"`. The senders of rows from before a restart are unknown.
     #[must_use]
     pub fn main_sender(&self) -> Option<String> {
-        self.lock().core.backlog().main_sender().map(str::to_owned)
+        self.lock().core.backlog.main_sender().map(str::to_owned)
     }
 
     /// Returns the topic that has the most messages waiting, if they come faster than the destination
@@ -519,7 +519,7 @@ impl Engine {
     /// [Suspends](SourceHandle::is_suspended) the sources for good. Unlike a paused route, this one
     /// delivers its spool and admits the messages that still arrive.
     pub fn retire(&self) {
-        self.update(|shared, _| shared.core.retire());
+        self.update(|shared, _| shared.core.controls.retire());
     }
 
     /// Returns the number of messages that wait in the route or its spool. A message in flight
@@ -546,7 +546,7 @@ impl Engine {
     /// Stops sending for good, and writes to the spool every message that closing would lose. Other
     /// messages that have not been admitted return to their sources.
     pub fn start_storing(&self) {
-        self.update(|shared, _| shared.core.start_storing());
+        self.update(|shared, _| shared.core.controls.start_storing());
     }
 
     /// Waits until no message waits to be written to the store.
@@ -638,7 +638,7 @@ impl Engine {
     #[must_use]
     pub fn is_source_volatile(&self) -> bool {
         let shared = self.lock();
-        shared.volatile_epoch == Some(shared.core.epoch())
+        shared.volatile_epoch == Some(shared.core.epoch)
     }
 
     /// Returns the number of messages that wait at the source, if it has
@@ -660,7 +660,7 @@ impl Engine {
     pub fn recreated_source(&self) -> Option<Reason> {
         let shared = self.lock();
         let (epoch, reason) = shared.recreated.as_ref()?;
-        (*epoch == shared.core.epoch()).then(|| reason.clone())
+        (*epoch == shared.core.epoch).then(|| reason.clone())
     }
 
     /// Returns the error with which the route is failing or broken, even if
@@ -824,7 +824,7 @@ impl RouteEnds {
         let sinks = engine.update(|shared, now| {
             shared.requests = requests;
             if std::mem::take(&mut shared.is_paused_for_reload) {
-                shared.core.set_pause(Pause::Nothing);
+                shared.core.controls.set_pause(Pause::Nothing);
             }
             shared.source_state = (states.0.clone(), now);
             let sink = states.1.clone();
@@ -840,14 +840,14 @@ impl RouteEnds {
     /// Returns whether this is the route's latest activated configuration.
     #[must_use]
     pub fn is_active(&self) -> bool {
-        self.engine().lock().core.epoch() == self.epoch()
+        self.engine().lock().core.epoch == self.epoch()
     }
 
     /// [Pauses the route's input](Engine::pause_input) until another configuration is activated.
     pub fn suspend(&self) {
         self.engine().update(|shared, _| {
-            if shared.core.epoch() == self.epoch() && !shared.core.controls.is_paused() {
-                shared.core.set_pause(Pause::Input);
+            if shared.core.epoch == self.epoch() && !shared.core.controls.is_paused() {
+                shared.core.controls.set_pause(Pause::Input);
                 shared.is_paused_for_reload = true;
             }
         });
@@ -856,7 +856,7 @@ impl RouteEnds {
     /// Closes the route, unless another configuration has been activated since.
     pub fn close(&self) {
         self.engine().update(|shared, now| {
-            if shared.core.epoch() == self.epoch() {
+            if shared.core.epoch == self.epoch() {
                 shared.close(now);
             }
         });
@@ -872,7 +872,7 @@ impl RouteEnds {
         let was_connected = states.0 == ConnectionState::Connected;
         states.0 = state.clone();
         let mut shared = self.engine().lock();
-        if shared.core.epoch() == self.epoch() {
+        if shared.core.epoch == self.epoch() {
             shared.source_state.0 = state;
             if was_connected {
                 shared.source_state.1 = Instant::now();
@@ -905,7 +905,7 @@ impl RouteEnds {
         edit(&mut states.1);
         if states.1 != before {
             self.engine().update(|shared, now| {
-                if shared.core.epoch() == self.epoch() {
+                if shared.core.epoch == self.epoch() {
                     shared.core.set_sink(states.1.clone(), now);
                 }
             });
@@ -913,7 +913,7 @@ impl RouteEnds {
     }
 
     pub(crate) fn has_ended(&self, shared: &Shared) -> bool {
-        let active = shared.core.epoch();
+        let active = shared.core.epoch;
         self.epoch() < active || (self.epoch() == active && shared.core.controls.is_closed())
     }
 
@@ -927,7 +927,7 @@ impl RouteEnds {
         if self.has_ended(&shared) {
             return Poll::Ready(None);
         }
-        if self.epoch() > shared.core.epoch() {
+        if self.epoch() > shared.core.epoch {
             shared.next_sink = Some(cx.waker().clone());
             return Poll::Pending;
         }

@@ -219,7 +219,7 @@ impl Drop for OpenRequest {
         self.engine.update(|shared, now| {
             shared
                 .core
-                .finish_request(&self.message, &self.outcome, now);
+                .count_finished(&self.message, &self.outcome, now);
         });
     }
 }

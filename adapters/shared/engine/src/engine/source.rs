@@ -441,7 +441,7 @@ impl SourceHandle {
     pub fn set_volatile(&self, is_volatile: bool) {
         let mut shared = self.ends.engine().lock();
         let epoch = self.ends.epoch();
-        if epoch >= shared.core.epoch() {
+        if epoch >= shared.core.epoch {
             shared.volatile_epoch = is_volatile.then_some(epoch);
         }
     }
@@ -451,7 +451,7 @@ impl SourceHandle {
     pub fn set_recreated(&self, reason: Option<Reason>) {
         let mut shared = self.ends.engine().lock();
         let epoch = self.ends.epoch();
-        if epoch >= shared.core.epoch() {
+        if epoch >= shared.core.epoch {
             shared.recreated = reason.map(|reason| (epoch, reason));
         }
     }

@@ -197,7 +197,7 @@ pub(crate) struct RouteCore {
     planned_ordering: Ordering,
     /// The number of the active configuration, which also identifies its sink. 0 before the first
     /// activation.
-    epoch: u64,
+    pub(super) epoch: u64,
     sink: SinkState,
     pub(super) controls: Controls,
 
@@ -220,7 +220,7 @@ pub(crate) struct RouteCore {
     pub(super) values: Option<Arc<dyn ValueTracker>>,
     spool_policy: SpoolPolicy,
     spool: Spool,
-    backlog: Backlog,
+    pub(super) backlog: Backlog,
     pub(super) adopted_rows: AdoptedRows,
     pub(super) calls: StoreCalls,
     has_store: bool,
@@ -518,9 +518,7 @@ impl RouteCore {
         self.window.start_handover(now);
         self.set_sink(sink, now);
         // The reload may have fixed the cause of a failure, so every key tries again at once.
-        while let Some(id) = self.keys.suspects.pop_first() {
-            self.keys.release_suspect(id, now);
-        }
+        while self.keys.release_suspect(now).is_some() {}
         self.shorten_waits(Duration::ZERO, now);
         self.sources.notify_all();
     }
@@ -537,12 +535,6 @@ impl RouteCore {
         is_known.then_some(first.unwrap_or(next_seq)..next_seq)
     }
 
-    /// Starts or ends a pause, and returns whether that changed anything.
-    pub(crate) fn set_pause(&mut self, pause: Pause) -> bool {
-        self.sources.notify_all();
-        std::mem::replace(&mut self.controls.pause, pause) != pause
-    }
-
     /// Lets `correct` change each message in memory, and then computes its timeout again.
     pub(crate) fn correct_times(&mut self, correct: impl Fn(&mut Envelope)) {
         self.may_expire |= !self.entries.is_empty();
@@ -552,12 +544,6 @@ impl RouteCore {
                 entry.timeout = Timeout::new(self.settings.timeout_at(&entry.envelope));
             }
         }
-    }
-
-    /// See [`Engine::retire`](super::Engine::retire).
-    pub(crate) fn retire(&mut self) {
-        self.controls.is_retiring = true;
-        self.sources.notify_all();
     }
 
     /// See [`Engine::undelivered`](super::Engine::undelivered).
@@ -585,6 +571,8 @@ impl RouteCore {
 
     /// Admits the messages that fit and arms the timers. Call this after every other change.
     pub(crate) fn settle(&mut self, now: Instant) {
+        let suspension = self.is_suspended().then_some(self.controls.pause);
+        self.sources.notify_of_change(suspension);
         // A route that is about to end cannot wait for the intervals of `report`.
         if self.controls.phase == Phase::Draining || self.controls.is_retiring {
             self.release_reports(None, now);
@@ -627,10 +615,6 @@ impl RouteCore {
         for (_, entry) in self.entries.iter_mut() {
             entry.renew_terms(&self.settings);
         }
-    }
-
-    pub(crate) const fn epoch(&self) -> u64 {
-        self.epoch
     }
 
     /// Returns whether sources that read a queue should stop consuming.
@@ -684,11 +668,6 @@ impl RouteCore {
             spooled_bytes: self.backlog.bytes(),
             ..self.counters
         }
-    }
-
-    /// Returns the totals of the messages that are only on disk.
-    pub(crate) const fn backlog(&self) -> &Backlog {
-        &self.backlog
     }
 
     /// See [`Engine::busiest_topic`](super::Engine::busiest_topic).

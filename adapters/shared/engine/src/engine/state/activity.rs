@@ -211,9 +211,4 @@ impl RouteCore {
             .map(|(_, entry)| self.backlog.arrival_of(&entry.envelope));
         in_memory.chain(self.backlog.oldest()).min()
     }
-
-    /// Sets when the oldest row that an earlier run left in the spool arrived.
-    pub(crate) const fn set_oldest_row(&mut self, arrival: Instant) {
-        self.backlog.set_oldest(arrival);
-    }
 }

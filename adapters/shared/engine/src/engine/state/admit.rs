@@ -16,7 +16,7 @@ use super::{
 use crate::engine::ack::AckAction;
 use crate::engine::counters::MessageKind;
 use crate::engine::settings::Spooling;
-use crate::message::envelope::{Envelope, SourceMode};
+use crate::message::envelope::SourceMode;
 use crate::message::outcome::{DropCause, Outcome};
 use crate::message::terms::{Keeps, MaxWait, Terms};
 use crate::metrics::RetryCause;
@@ -40,14 +40,15 @@ impl RouteCore {
         self.store_backlog(id, now);
         let source = self.sources.remove(id);
         let lost = self.controls.abandoned_outcome();
-        for message in source.backlog {
+        for PendingMessage { envelope, .. } in source.backlog {
             // The source redelivers the others, and they are counted then.
-            if !message.envelope.is_kept_by_source() {
-                self.discard_envelope(&message.envelope, &lost, now);
+            if !envelope.is_kept_by_source() {
+                let topic = envelope.topic.as_str().as_bytes();
+                self.discard(topic, 1, envelope.payload.len(), &lost, now);
             }
         }
         for message in source.requests {
-            self.finish_request(&message, &Outcome::Unavailable, now);
+            self.count_finished(&message, &Outcome::Unavailable, now);
         }
         if source.entries > 0 {
             self.entries.detach_source(id);
@@ -69,7 +70,18 @@ impl RouteCore {
         // The first configuration renews the terms of all messages that have arrived before it.
         if self.epoch != 0 {
             for message in &mut *batch {
-                self.take_over(message);
+                // The source may have the settings from before a reload.
+                message.renew_terms(&self.settings);
+                // The route does not keep such a message, but a reader of its path does.
+                if let Some(readers) = self.sink.keeping_readers
+                    && !message.is_request
+                    && !message.guarantee().is_kept()
+                    && self.settings.can_spool
+                {
+                    let terms = &mut Arc::make_mut(&mut message.envelope).terms;
+                    terms.kept_as = Keeps::WhileRoom(readers.max_wait);
+                    message.sender = message.sender.at_most_once();
+                }
             }
         }
         // Backpressure does not stop a QoS 0 publisher. The messages in front of its own are
@@ -84,26 +96,6 @@ impl RouteCore {
         self.sources.append(id, batch, now);
         self.sources.prioritize(id);
         self.admit_backlogs(now);
-    }
-
-    /// Renews the terms of a message, whose source may have the settings from before a reload. Marks
-    /// one that the route does not keep, but a reader of its path does.
-    #[inline]
-    fn take_over(&self, message: &mut PendingMessage) {
-        message.renew_terms(&self.settings);
-        let is_passed_on = !message.is_request && !message.guarantee().is_kept();
-        if let Some(readers) = self.sink.keeping_readers
-            && is_passed_on
-            && self.settings.can_spool
-        {
-            Arc::make_mut(&mut message.envelope).terms.kept_as = Keeps::WhileRoom(readers.max_wait);
-            message.sender = message.sender.at_most_once();
-        }
-    }
-
-    fn discard_envelope(&mut self, envelope: &Envelope, outcome: &Outcome, now: Instant) {
-        let topic = envelope.topic.as_str().as_bytes();
-        self.discard(topic, 1, envelope.payload.len(), outcome, now);
     }
 
     /// Counts messages that never became entries.
@@ -152,7 +144,8 @@ impl RouteCore {
             seen > keep
         });
         for message in &shed {
-            self.discard_envelope(&message.envelope, &outcome, now);
+            let topic = message.envelope.topic.as_str().as_bytes();
+            self.discard(topic, 1, message.envelope.payload.len(), &outcome, now);
             self.sources
                 .report(id, message, AckAction::Acknowledge, outcome.clone());
         }
@@ -339,7 +332,14 @@ impl RouteCore {
             return;
         }
         if matches!(admission, Admission::Queue) && self.needs_no_entry(&message) {
-            return self.finish_filtered(id, message, now);
+            let outcome = Outcome::Filtered;
+            if let Some(span) = message.span.take() {
+                span.end(&outcome, 0, None);
+            }
+            self.count_finished(&message, &outcome, now);
+            return self
+                .sources
+                .report(id, &message, AckAction::Acknowledge, outcome);
         }
         self.track_value(&mut message, now);
         let verdict = message.verdict.take();
@@ -408,17 +408,6 @@ impl RouteCore {
                 self.enqueue_new(index, now);
             }
         }
-    }
-
-    /// Counts and acknowledges a message that the route's filter has excluded.
-    fn finish_filtered(&mut self, id: SourceId, mut message: PendingMessage, now: Instant) {
-        let outcome = Outcome::Filtered;
-        if let Some(span) = message.span.take() {
-            span.end(&outcome, 0, None);
-        }
-        self.count_finished(&message.envelope, &outcome, now);
-        self.sources
-            .report(id, &message, AckAction::Acknowledge, outcome);
     }
 
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
@@ -520,19 +509,17 @@ impl RouteCore {
         }
     }
 
-    /// Counts the outcome of an admitted request.
-    pub(crate) fn finish_request(
+    /// Counts and times an admitted request, or another admitted message that has no entry.
+    pub(crate) fn count_finished(
         &mut self,
         message: &PendingMessage,
         outcome: &Outcome,
         now: Instant,
     ) {
-        self.open_requests.remove(message.size);
-        self.count_finished(&message.envelope, outcome, now);
-    }
-
-    /// Counts and times a received message that has no entry.
-    fn count_finished(&mut self, envelope: &Envelope, outcome: &Outcome, now: Instant) {
+        if message.is_request {
+            self.open_requests.remove(message.size);
+        }
+        let envelope = &message.envelope;
         let bytes = envelope.payload.len() as u64;
         self.counters.finish(1, bytes, outcome, MessageKind::Other);
         self.activity.latency.record(envelope.received_at, now);

@@ -332,7 +332,7 @@ impl RouteCore {
     fn handle_delivery(&mut self, index: usize, serial: u64, outcome: Outcome, now: Instant) {
         let Entry { key, seq, .. } = self.entries[index];
         self.activity.record_delivery(now);
-        self.outage.record_progress(&mut self.sources);
+        self.outage.record_progress();
         self.backlog.record_delivery();
         self.adopted_rows.record_delivery();
         let is_healthy = self.keys.record_delivery(key);
@@ -346,7 +346,13 @@ impl RouteCore {
         }
         self.keys.end_backoff(key);
         self.finish_in_order(index, outcome, now);
-        self.try_next_suspect(key, now);
+        // Each success has one suspect retried, which is poison if it then ends the connection. For a
+        // suspect of this key, the end of the backoff has done that.
+        if !self.keys.suspects.remove(&key)
+            && let Some(id) = self.keys.release_suspect(now)
+        {
+            self.refresh_key(id, now);
+        }
     }
 
     /// Interrupts the deliveries of the sinks of all configurations up to `up_to`.
@@ -432,7 +438,7 @@ impl RouteCore {
         if let Some(span) = entry.span.take() {
             span.end(&outcome, entry.attempts, entry.sent_at);
         }
-        // A spooled message was timed when its row was written, and `finish_request` times a
+        // A spooled message was timed when its row was written, and `count_finished` times a
         // request.
         if !entry.row.is_written() && !entry.is_request() {
             self.activity
@@ -482,7 +488,7 @@ impl RouteCore {
         if entry.sent_at.is_some() && action != AckAction::Requeue {
             self.activity.record_movement(now);
         }
-        // The entry of a request is only one attempt. `finish_request` counts the request.
+        // The entry of a request is only one attempt. `count_finished` counts the request.
         if !entry.is_request() {
             let is_returned = action == AckAction::Requeue && entry.redelivers();
             // Unless its source sends it again, a message that the route gives back is lost.

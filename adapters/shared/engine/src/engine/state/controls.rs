@@ -79,6 +79,23 @@ impl Controls {
         self.shutdown = Shutdown::Delivering;
     }
 
+    /// See [`Engine::start_storing`](crate::Engine::start_storing).
+    pub(crate) fn start_storing(&mut self) {
+        self.drain();
+        self.shutdown = Shutdown::Storing;
+        self.pause = Pause::Everything;
+    }
+
+    /// See [`Engine::retire`](crate::Engine::retire).
+    pub(crate) const fn retire(&mut self) {
+        self.is_retiring = true;
+    }
+
+    /// Starts or ends a pause, and returns whether that changed anything.
+    pub(crate) fn set_pause(&mut self, pause: Pause) -> bool {
+        std::mem::replace(&mut self.pause, pause) != pause
+    }
+
     pub(crate) const fn set_awaits_replies(&mut self, awaits_replies: bool) {
         self.awaits_replies = awaits_replies;
     }

@@ -167,17 +167,14 @@ impl RouteCore {
         } else {
             self.settings.max_in_flight
         };
-        let may_call = self.call_room().is_none_or(|room| room.lowest().is_some());
+        let room = self.replies.room(self.settings.max_in_flight);
+        let may_call = room.is_none_or(|room| room.lowest().is_some());
         self.window.is_open(max_in_flight) && may_call && self.controls.may_send()
     }
 
-    fn call_room(&self) -> Option<CallRoom> {
-        self.replies.room(self.settings.max_in_flight)
-    }
-
     pub(crate) fn next_queued(&self) -> Option<Candidate> {
-        let of_route = self.call_room().and_then(CallRoom::lowest);
-        let lowest = self.sink.lowest_health.max(of_route);
+        let room = self.replies.room(self.settings.max_in_flight);
+        let lowest = self.sink.lowest_health.max(room.and_then(CallRoom::lowest));
         self.keys
             .next_to_send(&self.ready, lowest.unwrap_or(KeyHealth::Silent))
     }

@@ -185,9 +185,7 @@ mod tests {
             recovery_end: None,
             others_had_consumers: false,
             probe: None,
-            probes: None,
-            failed_seq: 0,
-            has_failed_probe: false,
+            trial: None,
             blocks_others: false,
             unloaded: None,
         });

@@ -122,7 +122,8 @@ impl RouteCore {
                 wait.unloaded = Some(Attempts::of(entry));
             }
             key.queue.remove(entry.seq);
-            self.unload_and_skip(index, now);
+            let entry = self.unload(index);
+            self.skip(entry.key, entry.sender, entry.seq, now);
         }
         let senders = self.spool.senders_over_share(SHARE_OF_FREE);
         self.shares.set_over_quota(senders);

@@ -63,16 +63,22 @@ pub(super) struct Wait {
     /// [`evidence`](super::evidence).
     pub(super) probe: Option<u64>,
     /// Set if a later message is sent as a probe during each round of the backoff.
-    pub(super) probes: Option<Probes>,
-    /// The message whose failure has started this round.
-    pub(super) failed_seq: u64,
-    /// Whether the probe of this round has failed.
-    pub(super) has_failed_probe: bool,
+    pub(super) trial: Option<Trial>,
     /// Whether the key's messages may be blocking other keys. See
     /// [`head_of_line`](super::head_of_line).
     pub(super) blocks_others: bool,
     /// Set if the first message is only on disk between its retries, because many keys wait.
     pub(super) unloaded: Option<Attempts>,
+}
+
+/// One round of the search for evidence against a message that ends connections.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Trial {
+    /// The sequence number of that message.
+    pub(super) suspect: u64,
+    pub(super) probes: Probes,
+    /// Whether the probe of this round has failed.
+    pub(super) has_failed: bool,
 }
 
 /// What the route knows of a message's attempts, and its row does not.
@@ -188,7 +194,9 @@ impl KeyState {
                 wait.first_serial = previous.first_serial;
                 wait.blocks_others = previous.blocks_others;
                 wait.unloaded = previous.unloaded;
-                wait.probes = wait.probes.map(|new| previous.probes.unwrap_or(new));
+                if let Some((trial, previous)) = wait.trial.as_mut().zip(previous.trial) {
+                    trial.probes = previous.probes;
+                }
                 wait.recovery_end = wait.recovery_end.or(previous.recovery_end);
             }
             Self::Recovering { until } => wait.recovery_end = wait.recovery_end.or(Some(*until)),

@@ -189,17 +189,20 @@ impl Keys {
         }
     }
 
-    /// Ends the wait of a key's suspect, and returns whether it has one. The caller refreshes the key.
-    pub(super) fn release_suspect(&mut self, id: u64, now: Instant) -> bool {
-        let key = self.table.get_mut(&id).filter(|key| key.has_suspect());
-        let Some(wait) = key.and_then(|key| key.state.wait_mut()) else {
-            return false;
-        };
-        wait.cause = WaitCause::ConnectionLost;
-        wait.until = now;
-        wait.probe = None;
-        wait.probes = None;
-        true
+    /// Ends the wait of one suspect, and returns its key, which the caller refreshes.
+    pub(super) fn release_suspect(&mut self, now: Instant) -> Option<u64> {
+        while let Some(id) = self.suspects.pop_first() {
+            self.last_trial = None;
+            let key = self.table.get_mut(&id).filter(|key| key.has_suspect());
+            if let Some(wait) = key.and_then(|key| key.state.wait_mut()) {
+                wait.cause = WaitCause::ConnectionLost;
+                wait.until = now;
+                wait.probe = None;
+                wait.trial = None;
+                return Some(id);
+            }
+        }
+        None
     }
 
     /// Returns the interval between two ticks as a multiple of [`TICK`](super::timers::TICK).
@@ -332,24 +335,26 @@ impl Key {
         let Some((wait, first)) = self.wait().zip(self.first_seq()) else {
             return;
         };
-        let Some(mut probes) = wait.probes else {
+        let Some(mut trial) = wait.trial else {
             return;
         };
         // The suspect has expired or was dropped, and its backoff does not apply to the next message.
-        if first > wait.failed_seq {
+        if first > trial.suspect {
             return self.state.end_wait();
         }
         let probe = match wait.probe {
-            _ if wait.until <= now || wait.has_failed_probe => None,
+            _ if wait.until <= now || trial.has_failed => None,
             Some(chosen) => Some(chosen),
             None => {
                 let after = |seq| self.seq_after(seq, skipped);
-                probes.next_after(first, self.last_seq(skipped), after)
+                trial
+                    .probes
+                    .next_after(first, self.last_seq(skipped), after)
             }
         };
         if let Some(wait) = self.state.wait_mut() {
             wait.probe = probe;
-            wait.probes = Some(probes);
+            wait.trial = Some(trial);
         }
     }
 

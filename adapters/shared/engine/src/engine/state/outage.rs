@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::sources::{Source, Sources};
+use super::sources::Source;
 use super::spool_policy::SPOOL_AFTER;
 use super::{Progress, RouteCore, SinkState};
 use crate::engine::ConnectionState;
@@ -62,19 +62,18 @@ impl Outage {
     }
 
     /// Records that a message has been delivered or dead-lettered.
-    pub(super) fn record_progress(&mut self, sources: &mut Sources) {
+    pub(super) fn record_progress(&mut self) {
         self.was_suspended = false;
         self.stuck_since = None;
         if self.waits_for_progress() {
-            self.set(None, sources);
+            self.suspension = None;
         }
     }
 
-    fn set(&mut self, suspension: Option<Suspension>, sources: &mut Sources) {
+    fn set(&mut self, suspension: Option<Suspension>) {
         self.was_suspended |= suspension.is_some();
         self.stuck_since = None;
         self.suspension = suspension;
-        sources.notify_all();
     }
 
     /// Returns whether a suspension may begin or end as time passes.
@@ -133,7 +132,7 @@ impl RouteCore {
         self.outage.disconnected_at = None;
         self.clock.sink_active(now);
         if self.outage.suspension == Some(Suspension::Disconnected) {
-            self.outage.set(None, &mut self.sources);
+            self.outage.set(None);
         }
         // The backoffs and recoveries belong to the previous connection.
         for key in self.keys.table.values_mut() {
@@ -151,7 +150,7 @@ impl RouteCore {
             Some(Suspension::Disconnected) | None => false,
         };
         if may_resume {
-            self.outage.set(None, &mut self.sources);
+            self.outage.set(None);
         }
         if self.outage.is_suspended() {
             return;
@@ -161,9 +160,7 @@ impl RouteCore {
             .consumes_during_outage(self.calls.is_failing());
         let is_down = self.outage.has_been_down_for(SUSPEND_AFTER, now);
         if is_down && !self.outage.was_suspended && !keeps_consuming {
-            return self
-                .outage
-                .set(Some(Suspension::Disconnected), &mut self.sources);
+            return self.outage.set(Some(Suspension::Disconnected));
         }
         let has_messages = |source: &Source| source.entries > 0 || !source.backlog.is_empty();
         // A broker's consumer timeout runs only while the route holds one of its messages.
@@ -178,7 +175,7 @@ impl RouteCore {
         let suspension = if self.is_connected() {
             // A destination that still answers can be tested only with a message. Once they are
             // spooled, the route can keep its messages without holding any of the source's.
-            let is_spooling = can_spool && self.request_rows(|_| true);
+            let is_spooling = can_spool && self.request_rows(&self.entries.select(|_| true));
             if !is_spooling && !can_continue {
                 Suspension::Stalled
             } else if self.can_admit_more() {
@@ -190,7 +187,7 @@ impl RouteCore {
         } else {
             Suspension::Disconnected
         };
-        self.outage.set(Some(suspension), &mut self.sources);
+        self.outage.set(Some(suspension));
     }
 
     /// Returns whether a stalled route could admit, and perhaps deliver, its source's next message.

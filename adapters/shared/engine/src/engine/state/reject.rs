@@ -137,7 +137,7 @@ impl RouteCore {
             self.calls.room_was_made();
         }
         self.dead_letters.remove(seq);
-        self.outage.record_progress(&mut self.sources);
+        self.outage.record_progress();
         self.finish_with_reason(index, outcome, Some(&reason), now);
     }
 

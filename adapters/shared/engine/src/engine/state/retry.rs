@@ -9,7 +9,7 @@ use super::entry::RowPurpose;
 use super::evidence::{Fault, LossVerdict, OtherKeys, Probes, SUSPECT_AFTER, UncertainFailure};
 use super::failures::Step;
 use super::history::Failures;
-use super::key_state::{KeyState, Wait, WaitCause};
+use super::key_state::{KeyState, Trial, Wait, WaitCause};
 use super::shutdown::SHUTTING_DOWN;
 use super::ticks::poll_backoff;
 use super::{Entry, OutcomeClass, RouteCore, Row, classify};
@@ -259,6 +259,8 @@ impl RouteCore {
         let is_probe = self.keys.is_probe_for_suspect(key_id, seq);
         let other_keys_delivering = self.keys.are_others_delivering();
         let others_had_consumers = self.sink.has_consumers.unwrap_or(other_keys_delivering);
+        let is_connected = self.is_connected();
+        let last_trial = self.keys.last_trial;
         let key = self.keys.get_or_add(key_id, &self.entries, &self.window);
         // Of the messages that were in flight together, only the first to fail extends the backoff.
         let starts_wait = !matches!(key.state, KeyState::Settling(Some(_)));
@@ -274,43 +276,25 @@ impl RouteCore {
         };
         // A single connection loss is no evidence against the destination, so it causes no backoff.
         let is_first_loss = cause == WaitCause::ConnectionLost && losses <= 1;
-        if is_probe {
-            // A probe that has only met the closed connection is repeated on the next one.
-            if cause != WaitCause::Unavailable || self.is_connected() {
-                self.schedule_trial(key_id, now);
+        if !is_probe {
+            if starts_wait && !is_first_loss {
+                self.start_backoff(index, cause, reason, others_had_consumers, now);
             }
-        } else if starts_wait && !is_first_loss {
-            self.start_backoff(index, cause, reason, others_had_consumers, now);
-        }
-    }
-
-    /// Ends the probes of a key for this round, because one has failed like its suspect. That looks like
-    /// an outage, so such keys take turns at the outage's backoff. Other messages do not wait for it.
-    fn schedule_trial(&mut self, key_id: u64, now: Instant) {
-        let keys = &mut self.keys;
-        let key = keys.table.get_mut(&key_id);
-        let Some(wait) = key.and_then(|key| key.state.wait_mut()) else {
-            return;
-        };
-        wait.has_failed_probe = true;
-        let previous = keys.last_trial.map_or(now, |at| at.max(now));
-        let turn = previous + backoff_delay(self.settings.backoff, wait.failures, key_id);
-        if turn < wait.until {
-            wait.until = turn;
-            keys.last_trial = Some(turn);
-        }
-    }
-
-    /// Retries one suspect after a delivery of `key_id`. If it then ends the connection, it is poison.
-    pub(super) fn try_next_suspect(&mut self, key_id: u64, now: Instant) {
-        // The delivery has ended the wait of its own key's suspect.
-        if self.keys.suspects.is_empty() || self.keys.suspects.remove(&key_id) {
             return;
         }
-        self.keys.last_trial = None;
-        while let Some(id) = self.keys.suspects.pop_first() {
-            if self.keys.release_suspect(id, now) {
-                return self.refresh_key(id, now);
+        // A probe that has only met the closed connection is repeated on the next one.
+        let has_failed = cause != WaitCause::Unavailable || is_connected;
+        // One that fails like its suspect looks like an outage, so such keys take turns at the
+        // outage's backoff. Other messages do not wait for it.
+        if has_failed && let Some(wait) = key.state.wait_mut() {
+            if let Some(trial) = &mut wait.trial {
+                trial.has_failed = true;
+            }
+            let previous = last_trial.map_or(now, |at| at.max(now));
+            let turn = previous + backoff_delay(self.settings.backoff, wait.failures, key_id);
+            if turn < wait.until {
+                wait.until = turn;
+                self.keys.last_trial = Some(turn);
             }
         }
     }
@@ -363,9 +347,11 @@ impl RouteCore {
             recovery_end: may_be_full.then(|| until + RECOVERY_PERIOD),
             others_had_consumers,
             probe: None,
-            probes: sends_probes.then(Probes::default),
-            failed_seq: entry.seq,
-            has_failed_probe: false,
+            trial: sends_probes.then(|| Trial {
+                suspect: entry.seq,
+                probes: Probes::default(),
+                has_failed: false,
+            }),
             blocks_others: false,
             unloaded: None,
         };

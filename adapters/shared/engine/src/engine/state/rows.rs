@@ -318,7 +318,8 @@ impl RouteCore {
         let may_skip = is_kept || self.settings.spool.takes_late();
         if !is_behind_rows && is_skipped && may_skip && self.spool.can_skip(entry.key) {
             self.spool.take_arrival();
-            return self.unload_and_skip(index, now);
+            let entry = self.unload(index);
+            return self.skip(entry.key, entry.sender, entry.seq, now);
         }
         let usage = self.usage();
         let has_room = if position == Position::Next {
@@ -332,7 +333,8 @@ impl RouteCore {
         // The row is synced, so a message that cannot be queued now is simply read later.
         if is_behind_rows || is_skipped || !is_kept || !has_room || !self.is_delivering() {
             self.spool.leave_arrival();
-            return self.unload(index);
+            self.unload(index);
+            return;
         }
         self.spool.take_arrival();
         if position == Position::MayPass {
@@ -362,7 +364,7 @@ impl RouteCore {
     }
 
     /// Drops an entry from memory, leaving only its row in the spool.
-    pub(super) fn unload(&mut self, index: usize) {
+    pub(super) fn unload(&mut self, index: usize) -> Entry {
         let entry = self.remove(index);
         // A row does not record that its message was sent, so the next delivery cannot count this.
         let is_in_flight = matches!(entry.state, State::InFlight { .. });
@@ -370,17 +372,10 @@ impl RouteCore {
             self.counters.duplicates_possible += 1;
         }
         self.backlog.add(&entry.envelope, entry.sender);
+        entry
     }
 
-    /// Drops an entry that is in no queue from memory, until its key asks for it.
-    pub(super) fn unload_and_skip(&mut self, index: usize, now: Instant) {
-        let Entry {
-            key, sender, seq, ..
-        } = self.entries[index];
-        self.unload(index);
-        self.skip(key, sender, seq, now);
-    }
-
+    /// Leaves a row on disk until its key asks for it.
     pub(super) fn skip(&mut self, key: u64, sender: Sender, seq: u64, now: Instant) {
         self.spool.skip(key, sender, seq);
         self.keys.get_or_add(key, &self.entries, &self.window);

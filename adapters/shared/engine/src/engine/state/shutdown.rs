@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::admission::Admission;
 use super::controls::Shutdown;
 use super::spool_policy::SpoolReason;
-use super::{Entry, Pause, PendingMessage, Phase, RouteCore, Row, SourceId, State};
+use super::{Entry, PendingMessage, Phase, RouteCore, Row, SourceId, State};
 use crate::engine::settings::RouteSettings;
 use crate::message::terms::Guarantee;
 
@@ -60,13 +60,6 @@ impl Entry {
 }
 
 impl RouteCore {
-    /// See [`Engine::start_storing`](crate::Engine::start_storing).
-    pub(crate) fn start_storing(&mut self) {
-        self.controls.drain();
-        self.controls.shutdown = Shutdown::Storing;
-        self.set_pause(Pause::Everything);
-    }
-
     /// Interrupts the deliveries of a sink that has ended. A shutdown then does not wait for the
     /// queued messages, which leaves the time to the store.
     pub(crate) fn remove_sink(&mut self, epoch: u64, now: Instant) {

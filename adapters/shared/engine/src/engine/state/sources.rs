@@ -8,7 +8,7 @@ use slab::Slab;
 use tokio::time::Instant;
 
 use super::saturation::WindowUse;
-use super::{Entry, PendingMessage, SourceId, SourceOptions};
+use super::{Entry, Pause, PendingMessage, SourceId, SourceOptions};
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::WhenSlow;
 use crate::message::outcome::Outcome;
@@ -27,6 +27,8 @@ pub(crate) struct Sources {
     notified: Vec<SourceId>,
     /// The one-way messages in all backlogs whose senders rely on the route.
     reliable: usize,
+    /// Set while the route is suspended, with the extent of its pause.
+    suspension: Option<Pause>,
 }
 
 #[derive(Debug, Default)]
@@ -324,6 +326,14 @@ impl Sources {
         if !source.is_notified {
             source.is_notified = true;
             self.notified.push(id);
+        }
+    }
+
+    /// Notifies all sources if the route's suspension or pause differs from that of the last call.
+    #[inline]
+    pub(super) fn notify_of_change(&mut self, suspension: Option<Pause>) {
+        if std::mem::replace(&mut self.suspension, suspension) != suspension {
+            self.notify_all();
         }
     }
 

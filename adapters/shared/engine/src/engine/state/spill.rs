@@ -98,7 +98,7 @@ impl RouteCore {
                 && !stays_in_memory
                 && self.spool_policy.needs_row(describe(entry), now)
         };
-        self.request_rows_in_order(&self.entries.select(needs_row));
+        self.request_rows(&self.entries.select(needs_row));
     }
 
     /// Sends a message that is being admitted to the spool.
@@ -111,7 +111,7 @@ impl RouteCore {
                 let waiting = self.keys.get_or_add(key, &self.entries, &self.window);
                 // The flag saves a scan of all entries for each further message of the key.
                 if !std::mem::replace(&mut waiting.has_rows, true) {
-                    self.request_rows(|entry| entry.key == key);
+                    self.request_rows(&self.entries.select(|entry| entry.key == key));
                 }
             }
             // The earlier ones may still be delivered, and are otherwise stored before the exit.
@@ -139,7 +139,7 @@ impl RouteCore {
             let indices = self
                 .entries
                 .select(|entry| entry.may_get_row() && !waits(entry));
-            self.request_rows_in_order(&indices);
+            self.request_rows(&indices);
             let left = self.entries.one_way().filter(|entry| entry.may_get_row());
             self.unspooled.keys = left.map(|entry| entry.key).collect();
         }
@@ -149,31 +149,23 @@ impl RouteCore {
         let key = self.entries[index].key;
         if !self.sources.when_slow(&self.entries[index]).follows_plan() {
             self.unspooled.keys.clear();
-            self.request_rows(|_| true);
+            self.request_rows(&self.entries.select(Entry::may_get_row));
         } else if self.unspooled.keys.remove(&key) {
-            self.request_rows(|entry| entry.key == key);
+            self.request_rows(&self.entries.select(|entry| entry.key == key));
         }
     }
 
-    /// Writes the messages in memory that match `predicate` to the spool, and returns whether there
-    /// are any.
-    pub(super) fn request_rows(&mut self, predicate: impl Fn(&Entry) -> bool) -> bool {
-        let indices = self
-            .entries
-            .select(|entry| predicate(entry) && entry.may_get_row());
-        self.request_rows_in_order(&indices);
-        !indices.is_empty()
-    }
-
-    /// Writes these messages to the spool, and all earlier ones of their keys.
-    pub(super) fn request_rows_in_order(&mut self, indices: &[usize]) {
-        if indices.is_empty() {
-            return;
-        }
+    /// Writes those of these messages to the spool that may get a row, and all earlier ones of their
+    /// keys. Returns whether there are any.
+    pub(super) fn request_rows(&mut self, indices: &[usize]) -> bool {
         let mut newest = FxHashMap::<u64, u64>::default();
-        for entry in indices.iter().map(|index| &self.entries[*index]) {
+        let entries = indices.iter().map(|index| &self.entries[*index]);
+        for entry in entries.filter(|entry| entry.may_get_row()) {
             let seq = newest.entry(entry.key).or_default();
             *seq = entry.seq.max(*seq);
+        }
+        if newest.is_empty() {
+            return false;
         }
         let needs_row = |entry: &Entry| {
             entry.may_get_row() && newest.get(&entry.key).is_some_and(|seq| entry.seq <= *seq)
@@ -184,5 +176,6 @@ impl RouteCore {
                 self.request_row(index);
             }
         }
+        true
     }
 }

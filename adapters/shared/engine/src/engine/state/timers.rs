@@ -85,12 +85,10 @@ impl RouteCore {
         self.release_reports(Some(now), now);
         self.calls.handle_timeout(now);
         self.dead_letters.handle_timeout(now);
-        if self.next_tick.take_if(|at| *at <= now).is_some() {
-            self.tick(now);
+        // The remaining checks visit all messages, so they run only at a tick.
+        if self.next_tick.take_if(|at| *at <= now).is_none() {
+            return;
         }
-    }
-
-    fn tick(&mut self, now: Instant) {
         // The previous sink may never report its outcomes, and the new one waits for them.
         if self.window.is_handover_overdue(now) {
             self.abandon_deliveries(self.epoch - 1, now);

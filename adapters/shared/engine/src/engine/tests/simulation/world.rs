@@ -508,7 +508,7 @@ impl World {
             Some(Fault::PauseStopsOnlyTheInput) => Pause::Input,
             _ => Pause::Everything,
         };
-        self.core.set_pause(pause);
+        self.core.controls.set_pause(pause);
     }
 
     fn start(&mut self) {
@@ -547,7 +547,7 @@ impl World {
         self.record(Event::Operator(OperatorEvent::ShuttingDown));
         self.core.controls.stop();
         self.advance(Duration::from_secs(1));
-        self.core.start_storing();
+        self.core.controls.start_storing();
         self.settle();
         for _ in 0..self.random.random_range(0..4) {
             self.run_store();
