@@ -14,6 +14,8 @@ const PASSED_DIVISOR: usize = 2;
 const RESERVE_DIVISOR: usize = 4;
 /// The first messages of waiting keys may take a quarter.
 const WAITING_DIVISOR: usize = 4;
+/// A key is busy once it has a sixteenth, and then keeps up to three times that.
+const BUSY_DIVISOR: usize = 16;
 
 /// The limits of a route's buffer, and how much of it each party holds.
 ///
@@ -25,6 +27,7 @@ const WAITING_DIVISOR: usize = 4;
 /// | the messages that pass the backlog | half of the bytes, and they use no slots |
 /// | the backlog | all slots, and three quarters of the bytes while the sink has work |
 /// | the first messages of waiting keys | a quarter, beyond which they wait on disk |
+/// | a busy key | three sixteenths, beyond which its messages wait on disk |
 ///
 /// A sender's share follows from the free room, so it needs no count of the senders, and always
 /// leaves some room for a new one. A broker has no share, because it carries many senders. Neither
@@ -211,6 +214,12 @@ impl BufferShares {
     pub(super) fn exceeds_waiting_share(&self, waiting: Amount) -> bool {
         waiting.messages > (self.slots() / WAITING_DIVISOR).max(1)
             || waiting.bytes > self.max.bytes / WAITING_DIVISOR
+    }
+
+    /// Returns how many queued messages of `size` bytes make a key busy, at least 1.
+    pub(super) fn of_busy_key(&self, size: usize) -> usize {
+        let fitting = self.slots().min(self.max.bytes / size.max(1));
+        (fitting / BUSY_DIVISOR).max(1)
     }
 
     const fn used_slots(&self, usage: Usage) -> usize {

@@ -9,7 +9,6 @@ use super::buffer_shares::{Amount, SHARE_OF_FREE};
 use super::head_of_line::HeadOfLine;
 use super::history::Reordering;
 use super::key_state::{Attempts, WaitCause};
-use super::keys::REFILL_BELOW;
 use super::saturation::MIN_WINDOW;
 use super::spool::READ_ROWS;
 use super::spool_policy::SPOOL_AFTER;
@@ -70,7 +69,7 @@ impl RouteCore {
         for key in self.keys.table.values() {
             if key.is_busy() {
                 // The key keeps what a refill would bring back at once.
-                let excess = key.queue.indices().skip(REFILL_BELOW + READ_ROWS);
+                let excess = key.queue.indices().skip(3 * key.share());
                 unloaded.extend(excess.filter(|index| self.entries[*index].may_be_unloaded()));
             }
             let Some(wait) = key.wait() else {

@@ -18,11 +18,11 @@ use super::memory::Entries;
 use super::order::Overtaking;
 use super::retry_budget::RetryBudget;
 use super::window::SendWindow;
-use super::{Entry, RouteCore, Row, State};
+use super::{ENTRY_OVERHEAD, Entry, RouteCore, Row, State};
 use crate::engine::call_limit::KeyHealth;
 
-/// A key with fewer messages than this in memory fetches more of its skipped rows.
-pub(super) const REFILL_BELOW: usize = 64;
+/// The [share](Key::share) of a key, unless the route passes busy keys and its buffer has less room.
+pub(super) const MAX_SHARE: usize = 64;
 
 /// Entry indices, sorted by sequence number.
 #[derive(Debug, Default)]
@@ -246,8 +246,9 @@ pub(super) struct Key {
     pub(super) overtaken: Option<Overtaking>,
     /// Whether all of the key's messages in memory are in the spool or being written to it.
     pub(super) has_rows: bool,
-    /// Whether the route [passes busy keys](super::SinkState::passes_busy_keys), as of the last refresh.
-    may_be_passed: bool,
+    /// Its [share](Self::share) as of the last refresh, if the route
+    /// [passes busy keys](super::SinkState::passes_busy_keys).
+    busy_from: Option<usize>,
     /// This key's entries in the indexes of [`Keys`].
     runnable: Option<Rank>,
     untried: Option<Rank>,
@@ -287,8 +288,14 @@ impl Key {
 
     /// Returns whether the key does not wait, but has so many messages that other keys pass its rows.
     pub(super) fn is_busy(&self) -> bool {
-        let has_backlog = self.queue.len() >= REFILL_BELOW || self.first_skipped.is_some();
-        self.may_be_passed && has_backlog && self.wait().is_none()
+        let has_backlog = |share| self.queue.len() >= share || self.first_skipped.is_some();
+        self.busy_from.is_some_and(has_backlog) && self.wait().is_none()
+    }
+
+    /// Returns the number of messages in memory below which the key fetches its skipped rows. It then
+    /// reads up to twice as many.
+    pub(super) fn share(&self) -> usize {
+        self.busy_from.unwrap_or(MAX_SHARE)
     }
 
     /// Returns whether a delivery of this key has recently failed.
@@ -422,7 +429,7 @@ impl Key {
 
     /// Returns the first skipped row, if the key does not wait and has room for more.
     fn row_to_refill(&self) -> Option<u64> {
-        let has_room = self.queue.len() < REFILL_BELOW || self.first_in_memory().is_none();
+        let has_room = self.queue.len() < self.share() || self.first_in_memory().is_none();
         if self.wait().is_none() && has_room {
             self.first_skipped
         } else {
@@ -461,7 +468,13 @@ impl RouteCore {
             return;
         };
         key.advance(self.spool.skipped(id), now);
-        key.may_be_passed = self.sink.passes_busy_keys(&self.settings);
+        key.busy_from = self.sink.passes_busy_keys(&self.settings).then(|| {
+            let size = match key.queue.front() {
+                Some((_, first)) => self.entries[first].size,
+                None => self.backlog.mean_bytes().saturating_add(ENTRY_OVERHEAD),
+            };
+            self.shares.of_busy_key(size).min(MAX_SHARE)
+        });
         let awaits_outcome = key.awaits_outcome(is_one_per_key);
         let sendable = if awaits_outcome || key.is_backing_off(now) {
             None

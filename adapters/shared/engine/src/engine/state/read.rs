@@ -67,10 +67,10 @@ impl NextRead {
                 let rows = Rows::Range(range.clone(), limit);
                 return (Selection::Unread(range), rows, max_bytes(limit));
             }
-            Self::Stuck(key) => spool.oldest_skipped([key].into_iter(), 1),
+            Self::Stuck(key) => spool.oldest_skipped([key].into_iter(), 1, |_| 1),
             Self::Released(limit) => {
-                let released = keys.needs_refill.iter().take(limit);
-                spool.oldest_skipped(released.map(|(_, id)| *id), limit)
+                let released = keys.needs_refill.iter().take(limit).map(|(_, id)| *id);
+                spool.oldest_skipped(released, limit, |id| 2 * keys.table[&id].share())
             }
             Self::Retries(limit) => {
                 let mut rows = Vec::new();

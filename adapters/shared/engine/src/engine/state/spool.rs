@@ -334,11 +334,13 @@ impl Spool {
         }
     }
 
-    /// Returns the `limit` oldest skipped rows of `keys`, each with its key.
+    /// Returns the `limit` oldest skipped rows of `keys`, each with its key. A key gets at most
+    /// `of_key` of them, but at least one.
     pub(super) fn oldest_skipped(
         &self,
         keys: impl Iterator<Item = u64>,
         limit: usize,
+        of_key: impl Fn(u64) -> usize,
     ) -> Vec<(u64, u64)> {
         let row = |key: u64, at: usize| Some(Reverse((*self.skipped(key).get(at)?, key, at)));
         let mut fronts: BinaryHeap<_> = keys.filter_map(|key| row(key, 0)).collect();
@@ -347,7 +349,9 @@ impl Spool {
             && let Some(Reverse((seq, key, at))) = fronts.pop()
         {
             rows.push((seq, key));
-            fronts.extend(row(key, at + 1));
+            if at + 1 < of_key(key) {
+                fronts.extend(row(key, at + 1));
+            }
         }
         rows
     }

@@ -334,15 +334,21 @@ async fn timeout_of_the_writers_binds_only_the_backlog_from_before_the_path() {
 
 #[tokio::test(start_paused = true)]
 async fn busy_key_is_passed_where_the_destination_keeps_no_order_between_keys() {
-    for restarts in [false, true] {
+    // The buffer is full at 11 messages by their size, or at 14 or 44 by their number.
+    let buffers = [(200, 6000), (10, 1 << 20), (40, 1 << 20)];
+    for ((messages, bytes), restarts) in buffers
+        .into_iter()
+        .flat_map(|buffer| [(buffer, false), (buffer, true)])
+    {
         let settings = |settings: &mut RouteSettings| {
             settings.spool = SpoolPlan::DEFAULT;
-            settings.buffer_messages = 200;
+            settings.buffer_messages = messages;
+            settings.buffer_bytes = bytes;
             settings.max_in_flight = 4;
         };
         let mut route = Route::new(settings);
         route.sink.limit_to_one_per_key();
-        route.send("busy", 0..240);
+        route.send("busy", 0..60);
         sleep(SECOND * 2).await;
         route.send("quiet", [250]);
         route.acks().await;
@@ -360,6 +366,6 @@ async fn busy_key_is_passed_where_the_destination_keeps_no_order_between_keys() 
         assert_eq!(busiest.as_ref().map(Topic::as_str), Some("busy"));
         arrived.extend(route.accept_all().await);
         arrived.retain(|number| *number != 250);
-        assert_eq!(arrived, Vec::from_iter(0..240));
+        assert_eq!(arrived, Vec::from_iter(0..60));
     }
 }

@@ -136,7 +136,7 @@ impl Model {
         let keys = 0..self.random.random_range(0..=KEYS);
         let skipped = self.at(Place::Skipped).map(|(seq, row)| (seq, row.key));
         let expected = Vec::from_iter(skipped.filter(|(_, key)| keys.contains(key)).take(4));
-        assert_eq!(self.spool.oldest_skipped(keys, 4), expected);
+        assert_eq!(self.spool.oldest_skipped(keys, 4, |_| 4), expected);
         for (seq, key) in expected {
             self.spool.unskip(key, seq);
             self.set(seq, Place::Copied);
