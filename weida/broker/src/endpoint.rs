@@ -54,6 +54,8 @@ const CREDIT_TIMEOUT: Duration = Duration::from_secs(5);
 const STOP_GRACE: Duration = Duration::from_millis(100);
 /// How long a replaced or removed endpoint keeps processing the messages that have arrived.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
+/// How long it then reads the remaining ones, although the queue has no room for them.
+const LAST_READS: Duration = Duration::from_millis(500);
 
 /// One SUBSCRIBE of a peer.
 struct Subscriber {
@@ -164,7 +166,8 @@ impl<C: Codec> Queue<C> {
     }
 
     /// Like [`serve`](Self::serve), with a host that can be replaced. This also ends when the
-    /// sender of `hosts` is dropped, after up to 3 s for the messages that have arrived.
+    /// sender of `hosts` is dropped, after up to 4 s for the messages that have arrived. Pushes
+    /// without a confirmation that still wait for room then exceed the queue's limits.
     pub async fn serve_reloadable<H: Host<C::Message>>(
         self: &Arc<Self>,
         acceptor: Arc<Acceptor>,
@@ -213,6 +216,7 @@ async fn run<C: Codec, H: Host<C::Message>>(
             () = queue.loaded(), if !is_loaded => is_loaded = true,
             now = tick.tick() => {
                 if drain_deadline.is_some_and(|deadline| deadline <= now) {
+                    let _: Result<(), _> = timeout(LAST_READS, producers.read_rest()).await;
                     break;
                 }
                 endpoint.forget_stale(now);

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use weida::extension_keys::{DELIVERY_COUNT, MESSAGE_ID, SUBSCRIPTION_TAG};
 use weida::{
     Acknowledgement, ClientTls, ConsumerOptions, Identity, Incoming, PeerEvent, QueueConsumer,
@@ -48,6 +50,43 @@ async fn sender_tells_a_full_queue_from_a_large_message() {
         );
     })
     .await;
+}
+
+#[tokio::test]
+async fn endpoint_that_is_replaced_keeps_the_pushes_that_wait_for_room() {
+    let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
+    let listener = runtime.listener();
+    let identity = Identity::generate().unwrap();
+    let key = identity.fingerprint().unwrap();
+    let binding = listener.bind_quic(([127, 0, 0, 1], 0).into(), ServerTls::new(identity));
+    let binding = binding.await.unwrap();
+    let limits = QueueLimits::default().with_max_messages(1);
+    let store: Arc<dyn QueueStore<Message>> = Arc::new(MemoryStore::default());
+    let queue: Arc<Queue> = Queue::new("/jobs", QueueKind::Shared, limits, store);
+    let acceptor = Arc::new(listener.acceptor("/jobs").unwrap());
+    let (host, hosts) = watch::channel(listener.clone());
+    let stop = CancellationToken::new();
+    let serve = async {
+        queue.serve_reloadable(acceptor, hosts, stop.clone()).await;
+        stop.cancel();
+    };
+    let client = Client::new();
+    let pusher = client.runtime.pusher(client.tls.clone());
+    let push = async {
+        let url = format!("weida://{key}@{}/jobs", binding.local_addr());
+        pusher.connect(&url).await.unwrap();
+        let meta = TransferMeta::default;
+        pusher.send_confirmed(meta(), b"first").await.unwrap();
+        for _ in 0..5 {
+            pusher.send(b"waits").await.unwrap();
+        }
+        pusher.send_confirmed(meta(), b"full").await.unwrap_err();
+        assert_eq!(queue.stats().messages, 1);
+        tokio::time::pause();
+        drop(host);
+    };
+    tokio::join!(serve, push, Box::pin(queue.run(stop.clone())));
+    assert_eq!(queue.stats().messages, 6);
 }
 
 #[tokio::test]

@@ -62,6 +62,8 @@ pub(super) struct Producers<'a, C: Codec, H> {
     /// Pushes whose senders cannot be told of a refusal. They stay unread while the queue is full.
     unread_unconfirmed: Unread,
     reader: PayloadReader<C, Responder>,
+    /// Whether the endpoint is about to end, so that no transfer can wait for room any longer.
+    is_ending: bool,
 
     uncommitted: PendingCommits<(Responder, Arc<C::Message>)>,
     uncommitted_bytes: u64,
@@ -82,6 +84,7 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
             unread: FairQueue::new(usize::MAX),
             unread_unconfirmed: FairQueue::new(usize::MAX),
             reader: PayloadReader::default(),
+            is_ending: false,
 
             uncommitted: PendingCommits::default(),
             uncommitted_bytes: 0,
@@ -94,15 +97,19 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     }
 
     pub(super) fn configure(&mut self, host: H) {
-        if !host.keeps_inlet(&self.host) {
-            self.inlet = host.inlet();
-            for (_, mut responder) in std::mem::take(&mut self.routed) {
-                // The previous inlet may still deliver the message, so this is no refusal.
-                drop(responder.request.take());
-                self.refuse(responder, codes::CANCELED);
-            }
+        let previous = std::mem::replace(&mut self.host, host);
+        if !self.host.keeps_inlet(&previous) {
+            self.replace_inlet();
         }
-        self.host = host;
+    }
+
+    fn replace_inlet(&mut self) {
+        self.inlet = self.host.inlet();
+        for (_, mut responder) in std::mem::take(&mut self.routed) {
+            // The previous inlet may still deliver the message, so this is no refusal.
+            drop(responder.request.take());
+            self.refuse(responder, codes::CANCELED);
+        }
     }
 
     /// Queues a transfer for reading, or refuses it. `request` is set for an exchange.
@@ -170,12 +177,13 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     fn has_capacity(&self) -> bool {
         self.uncommitted.len() < MAX_UNCOMMITTED
             && self.uncommitted_bytes < MAX_UNCOMMITTED_BYTES
-            && self.inlet.as_ref().is_none_or(|inlet| inlet.has_capacity())
+            && (self.is_ending || self.inlet.as_ref().is_none_or(|inlet| inlet.has_capacity()))
     }
 
     fn next_unread(&mut self) -> Option<(ReadPermit, (IncomingTransfer, Responder, Instant))> {
         self.unread.pop_for(self.reader.is_full()).or_else(|| {
-            let must_wait = self.unread_unconfirmed.is_empty() || self.is_full();
+            let must_wait =
+                self.unread_unconfirmed.is_empty() || (!self.is_ending && self.is_full());
             (!must_wait).then(|| self.unread_unconfirmed.pop_for(self.reader.is_full()))?
         })
     }
@@ -196,6 +204,17 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
             && self.inlet.as_ref().is_none_or(|inlet| inlet.is_empty())
     }
 
+    /// Reads the transfers that have arrived, even if the queue is full, and waits for their results.
+    /// Dropping an unread push would lose it without a trace, because its sender gets no answer.
+    pub(super) async fn read_rest(&mut self) {
+        self.is_ending = true;
+        self.start_reads();
+        while !self.is_idle() {
+            self.advance().await;
+            self.start_reads();
+        }
+    }
+
     fn is_full(&self) -> bool {
         self.queue.state.lock().is_full()
     }
@@ -207,8 +226,9 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
     pub(super) async fn advance(&mut self) {
         let has_capacity = self.has_capacity();
         let queue = self.queue;
+        let is_ending = self.is_ending;
         let may_read = move |responder: &Responder| {
-            has_capacity && (responder.can_respond() || !queue.state.lock().is_full())
+            has_capacity && (is_ending || responder.can_respond() || !queue.state.lock().is_full())
         };
         let inlet = &mut self.inlet;
         let results = &mut self.results;
@@ -255,6 +275,15 @@ impl<'a, C: Codec, H: Host<C::Message>> Producers<'a, C, H> {
 
         if self.inlet.is_some() && responder.can_respond() && self.is_full() {
             return self.refuse(responder, codes::LIMIT_EXCEEDED);
+        }
+        // A dropped inlet counts the messages that it could not pass on, and frees their memory.
+        if self.is_ending
+            && self
+                .inlet
+                .as_ref()
+                .is_some_and(|inlet| !inlet.has_capacity())
+        {
+            self.replace_inlet();
         }
         let Some(inlet) = &mut self.inlet else {
             return self.offer(responder, Arc::new(message));
