@@ -121,6 +121,44 @@ fn stuck_route_invalid_files_and_failing_store_raise_alarms() {
     assert!(state.monitor().alarms()[0].message.contains("tls.key"));
 }
 
+#[tokio::test(start_paused = true)]
+async fn message_that_ends_every_connection_raises_an_alarm_while_it_waits_alone() {
+    let state = state();
+    let route = Arc::clone(&state.routes()[0]);
+    let mut driver = tokio::task::JoinSet::new();
+    driver.spawn(route.engine().clone().run(CancellationToken::new()));
+    let mut sink = route.ends().sink().unwrap();
+    let mut source = route.ends().source();
+    let now = tokio::time::Instant::now;
+    let topic = Topic::new(&SLASHES, "plant/a");
+    source.push(Some(0), Envelope::new(topic, "1".into(), now()));
+    source.acks(&mut Vec::new()).await;
+    let mut batch = Vec::new();
+    // The last of these attempts are minutes apart.
+    for second in 0..1200 {
+        let received = tokio::time::timeout(Duration::from_secs(1), sink.recv_many(&mut batch, 1));
+        if received.await.is_ok() {
+            sink.fail(
+                batch.remove(0).id,
+                Outcome::Indeterminate,
+                "closed by the broker",
+            );
+            sink.set_state(ConnectionState::Reconnecting("closed".into()));
+            sink.set_state(ConnectionState::Connected);
+        }
+        state.sample(now());
+        if second >= 100 {
+            let alarms = state.monitor().alarms();
+            let mut stuck = alarms
+                .iter()
+                .filter(|alarm| alarm.code.as_str() == "route_stuck");
+            let names_cause = stuck.any(|alarm| alarm.message.contains("closed by the broker"));
+            assert!(names_cause, "after {second} s: {alarms:?}");
+        }
+    }
+    assert_eq!(route.engine().counters().queued, 1);
+}
+
 #[test]
 fn unusable_secret_file_raises_one_alarm_until_it_is_repaired() {
     let file = tempfile::NamedTempFile::new().unwrap();
