@@ -23,7 +23,7 @@ use weida_engine::Untrusted;
 use weida_engine::adapter::StoreFolder;
 
 use self::ledger::{Entry, Ledger};
-use self::root::Root;
+use self::root::{Root, RootId};
 use crate::codec::Format;
 use crate::error::{Outage, WriteError};
 
@@ -47,6 +47,9 @@ pub(crate) struct Folder {
     ledger: Ledger,
     /// By inode, the length that a file had, and whether records could follow it then.
     checked: HashMap<u64, (u64, bool)>,
+    /// By the [key](Entry::key) of each file that this process has created or found, the folder in
+    /// which it was.
+    found_in: HashMap<u64, RootId>,
     /// When the last sweep began. Files that have not changed since are still the gateway's.
     swept_at: Option<SystemTime>,
 }
@@ -58,6 +61,7 @@ impl Folder {
             path: path.to_owned(),
             ledger: Ledger::new(path, data_dir),
             checked: HashMap::new(),
+            found_in: HashMap::new(),
             swept_at: None,
         }
     }
@@ -109,6 +113,7 @@ impl Folder {
                 content = &with_header;
                 let entry = Entry::new(&name, format, content);
                 self.ledger.add(&entry).map_err(Outage::Ledger)?;
+                self.found_in.insert(entry.key(), root.id()?);
                 parent.sync_all()?;
             }
             if let Err(error) = file.write_all(content).and_then(|()| file.sync_data()) {

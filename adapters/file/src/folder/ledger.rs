@@ -5,6 +5,7 @@
 //! survive a copy to a larger disk.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::io::{self, BufRead as _, BufReader, BufWriter, ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ use crate::codec::Format;
 const MAX_RECORD_BYTES: usize = 256;
 
 /// A file that the gateway has created.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Entry {
     /// The path in the folder.
     pub(super) name: String,
@@ -40,6 +41,11 @@ impl Entry {
             head_bytes,
             head_crc: crc32c::crc32c(&content[..head_bytes]),
         }
+    }
+
+    /// Returns a number that tells entries apart in memory.
+    pub(super) fn key(&self) -> u64 {
+        BuildHasherDefault::<DefaultHasher>::new().hash_one(self)
     }
 
     /// Returns whether `file`, which has this entry's name, is the one that the gateway created.
@@ -89,13 +95,18 @@ impl Ledger {
 
     /// Returns whether the gateway has created `file` under this name.
     pub(super) fn has(&self, name: &str, file: &File) -> io::Result<bool> {
-        let mut latest = None;
+        let mut named = Vec::new();
         self.read(|entry| {
             if entry.name == name {
-                latest = Some(entry);
+                named.push(entry);
             }
         })?;
-        latest.map_or(Ok(false), |entry| entry.identifies(file))
+        for entry in named {
+            if entry.identifies(file)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Replaces all entries in one step.

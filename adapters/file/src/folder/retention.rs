@@ -1,6 +1,6 @@
 //! Deletes the files that exceed `file.max_age` or `file.max_bytes`.
 
-use std::collections::HashMap;
+use std::collections::HashSet;
 use std::fs::Metadata;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
@@ -29,18 +29,33 @@ struct OwnFile {
 
 impl Folder {
     /// Deletes the gateway's oldest files until the rest is within `limits`, and forgets the files
-    /// that are gone.
+    /// that have gone from this folder.
     pub(crate) fn sweep(&mut self, limits: Retention, now: SystemTime) -> io::Result<()> {
         let root = Root::open(&self.path)?;
+        let root_id = root.id()?;
         let mut listed = 0;
-        let mut entries = HashMap::new();
+        let mut keys = HashSet::new();
+        let mut entries = Vec::new();
         self.ledger.read(|entry| {
             listed += 1;
-            entries.insert(entry.name.clone(), entry);
+            if keys.insert(entry.key()) {
+                entries.push(entry);
+            }
         })?;
         let mut files = Vec::with_capacity(entries.len());
-        for entry in entries.into_values() {
-            files.extend(self.find(&root, entry)?);
+        // The other files may be on a disk that is not mounted now.
+        let mut elsewhere = Vec::new();
+        for entry in entries {
+            let was_here = self.found_in.get(&entry.key()) == Some(&root_id);
+            match self.find(&root, &entry, was_here)? {
+                Some(metadata) => files.push(OwnFile {
+                    entry,
+                    modified: metadata.modified()?,
+                    bytes: metadata.len(),
+                }),
+                None if was_here => {}
+                None => elsewhere.push(entry),
+            }
         }
         files.sort_by_key(|file| file.modified);
 
@@ -65,28 +80,25 @@ impl Folder {
             );
         }
         let kept = &files[forgotten..];
-        if kept.len() < listed {
-            self.ledger.replace(kept.iter().map(|file| &file.entry))?;
+        let elsewhere = &elsewhere[elsewhere.len().saturating_sub(MAX_FILES - kept.len())..];
+        let here = kept.iter().map(|file| &file.entry);
+        if elsewhere.len() + kept.len() < listed {
+            self.ledger.replace(elsewhere.iter().chain(here.clone()))?;
         }
+        self.found_in = here.map(|entry| (entry.key(), root_id)).collect();
         self.swept_at = Some(now);
         Ok(())
     }
 
-    /// Returns the file of an entry, unless it is gone or has been replaced.
-    fn find(&self, root: &Root, entry: Entry) -> io::Result<Option<OwnFile>> {
+    /// Returns the metadata of an entry's file, unless it is gone or has been replaced.
+    fn find(&self, root: &Root, entry: &Entry, was_here: bool) -> io::Result<Option<Metadata>> {
         let metadata = match self.path.join(&entry.name).symlink_metadata() {
             Ok(metadata) if metadata.is_file() => metadata,
             Err(error) if !is_out_of_reach(&error) => return Err(error),
             Ok(_) | Err(_) => return Ok(None),
         };
-        if self.may_have_changed(&metadata) && !is_own(root, &entry)? {
-            return Ok(None);
-        }
-        Ok(Some(OwnFile {
-            entry,
-            modified: metadata.modified()?,
-            bytes: metadata.len(),
-        }))
+        let is_unchanged = was_here && !self.may_have_changed(&metadata);
+        Ok((is_unchanged || is_own(root, entry)?).then_some(metadata))
     }
 
     fn may_have_changed(&self, metadata: &Metadata) -> bool {

@@ -2,9 +2,12 @@
 
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use rustix::fs::{Access, AtFlags, Mode, OFlags, accessat, mkdirat, open, openat, unlinkat};
+use rustix::fs::{
+    Access, AtFlags, Mode, OFlags, accessat, fstatvfs, mkdirat, open, openat, unlinkat,
+};
 use rustix::io::Errno;
 
 use crate::error::WriteError;
@@ -15,6 +18,11 @@ const FOLDER_MODE: Mode = Mode::from_bits_retain(0o750);
 const FLAGS: OFlags = OFlags::CLOEXEC
     .union(OFlags::NOFOLLOW)
     .union(OFlags::NONBLOCK);
+
+/// The device, the file system and the inode of a folder. They change when a disk is mounted in its
+/// place. Two disks in one slot differ only in the second.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct RootId(u64, u64, u64);
 
 /// The open folder of a `[[broker]]`.
 #[derive(Debug)]
@@ -27,6 +35,12 @@ impl Root {
         let folder = open(path, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         accessat(&folder, ".", Access::WRITE_OK, AtFlags::empty())?;
         Ok(Self(folder.into()))
+    }
+
+    pub(super) fn id(&self) -> io::Result<RootId> {
+        let metadata = self.0.metadata()?;
+        let disk = fstatvfs(&self.0)?;
+        Ok(RootId(metadata.dev(), disk.f_fsid, metadata.ino()))
     }
 
     pub(super) const fn as_file(&self) -> &File {

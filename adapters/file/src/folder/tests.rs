@@ -159,3 +159,37 @@ fn sweep_deletes_only_the_gateways_own_files_oldest_first() {
     }
     assert!(!fixture.path("old").exists());
 }
+
+#[test]
+fn files_on_a_disk_that_is_mounted_late_are_remembered_and_removed_ones_are_not() {
+    let mut fixture = Fixture::new();
+    let limits = |max_age| Retention {
+        max_age,
+        max_bytes: None,
+    };
+    let later = SystemTime::now() + Duration::from_secs(7200);
+    for name in ["old", "today", "removed"] {
+        fixture.write(&Format::JsonLines, name, LINE).unwrap();
+    }
+    fs::remove_file(fixture.path("removed")).unwrap();
+    fixture.folder.sweep(limits(None), later).unwrap();
+    let mut listed = 0;
+    fixture.folder.ledger.read(|_| listed += 1).unwrap();
+    assert_eq!(listed, 2);
+
+    // The gateway starts on the empty mount point, and writes a name there that the disk has too.
+    let [folder, disk, hidden] =
+        ["archive", "disk", "hidden"].map(|name| fixture.dir.path().join(name));
+    fs::rename(&folder, &disk).unwrap();
+    fs::create_dir(&folder).unwrap();
+    fixture.restart();
+    let other = "{\"time\":2}\n";
+    fixture.write(&Format::JsonLines, "today", other).unwrap();
+    fixture.folder.sweep(limits(None), later).unwrap();
+
+    fs::rename(&folder, hidden).unwrap();
+    fs::rename(&disk, &folder).unwrap();
+    let one_hour = limits(Some(Time::new(HOUR)));
+    fixture.folder.sweep(one_hour, later).unwrap();
+    assert_eq!(fs::read_dir(&folder).unwrap().count(), 0);
+}
