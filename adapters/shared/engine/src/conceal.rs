@@ -1,7 +1,8 @@
 //! Shows `${NAME}` in place of the value of a variable.
 //!
-//! A variable in the path of a URL is often a token. Running routes and their peers repeat such a
-//! path in many texts, so the process keeps one list of these values.
+//! A variable in the path of a URL or in a header is often a token. Running routes and their peers
+//! repeat such a path in many texts, and a header travels on through other routes. So the process
+//! keeps one list of each kind of value.
 
 use std::borrow::Cow;
 use std::sync::{Arc, Weak};
@@ -12,7 +13,27 @@ use parking_lot::RwLock;
 const MIN_DISTINCT_BYTES: usize = 8;
 
 /// The values in the paths of the configurations that are loaded.
-static IN_PATHS: RwLock<Vec<Weak<[Replacement]>>> = RwLock::new(Vec::new());
+pub(crate) static IN_PATHS: Registry<Replacement> = Registry(RwLock::new(Vec::new()));
+/// The names and whole values of the headers that have variables in those configurations.
+pub(crate) static IN_HEADERS: Registry<(String, Replacement)> = Registry(RwLock::new(Vec::new()));
+
+/// One list for each configuration.
+pub(crate) struct Registry<T>(RwLock<Vec<Weak<[T]>>>);
+
+impl<T> Registry<T> {
+    /// Adds `list` for as long as it exists.
+    pub(crate) fn register(&self, list: &Arc<[T]>) {
+        if !list.is_empty() {
+            let mut lists = self.0.write();
+            lists.retain(|list| list.strong_count() > 0);
+            lists.push(Arc::downgrade(list));
+        }
+    }
+
+    fn lists(&self) -> Vec<Arc<[T]>> {
+        self.0.read().iter().filter_map(Weak::upgrade).collect()
+    }
+}
 
 /// A text that variables have produced, and the way in which the file spells it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,19 +85,22 @@ pub(crate) fn replace<'a, 'r>(
     Cow::Owned(result)
 }
 
-/// Makes [`path_variables`] apply `replacements` for as long as they exist.
-pub(crate) fn register(replacements: &Arc<[Replacement]>) {
-    if !replacements.is_empty() {
-        let mut lists = IN_PATHS.write();
-        lists.retain(|list| list.strong_count() > 0);
-        lists.push(Arc::downgrade(replacements));
-    }
-}
-
 /// Returns `text` with `${NAME}` for each value of at least eight bytes that a variable has put into
 /// a `path` key, or into the path or query of a URL.
 #[must_use]
 pub fn path_variables(text: &str) -> Cow<'_, str> {
-    let lists = Vec::from_iter(IN_PATHS.read().iter().filter_map(Weak::upgrade));
+    let lists = IN_PATHS.lists();
     replace(text, lists.iter().flat_map(|list| list.iter()))
+}
+
+/// Returns the value of a header as the configuration spells it, if that has a variable. A value of
+/// at least eight bytes is also recognized under another name, which a protocol may have given it.
+#[must_use]
+pub fn header_variables<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
+    let lists = IN_HEADERS.lists();
+    let mut headers = lists.iter().flat_map(|list| list.iter());
+    let found = headers.find(|(own_name, own)| {
+        own.value == value && (own.is_distinct() || own_name.eq_ignore_ascii_case(name))
+    });
+    found.map_or(Cow::Borrowed(value), |(_, own)| own.written.clone().into())
 }

@@ -96,7 +96,7 @@ impl DeadLetterView {
                 .headers
                 .into_iter()
                 .map(|(name, value)| {
-                    let value = shown_header(&name, &value).to_owned();
+                    let value = shown_header(&name, &value).into_owned();
                     [name, value]
                 })
                 .collect(),

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::adapter::SourceCaps;
+use weida_engine::conceal;
 use weida_engine::engine::DeadLetterTarget;
 use weida_engine::message::form::attach_query;
 use weida_engine::{Envelope, GatewayId, Outcome, Principal, SessionRef, Topic, WEIDA};
@@ -51,7 +52,7 @@ pub(crate) struct TestMessage {
     user: Option<String>,
     /// Arrival time in UTC, such as `2026-01-01T00:00:00Z`. The default is now.
     received_at: Option<String>,
-    /// Whether the name keeps its values from lookup tables, so that a test file can compare it.
+    /// Whether the name and the headers keep their hidden values, so that a test file can compare them.
     #[serde(skip)]
     pub(crate) is_exact: bool,
 }
@@ -162,7 +163,14 @@ impl TestResult {
                 return Self::stopped(config, &Outcome::Filtered, "the message has no values");
             }
         };
-        let headers = envelope.headers.iter();
+        let headers = envelope.headers.iter().map(|(name, value)| {
+            let shown = if is_exact {
+                value.into()
+            } else {
+                conceal::header_variables(name, value)
+            };
+            (name.to_owned(), shown.into_owned())
+        });
         let ordering_key = envelope
             .ordering_key
             .as_deref()
@@ -180,9 +188,7 @@ impl TestResult {
             output: Some(MessageSample::output(destination, &preview)),
             name: Some(preview.name),
             content_type: envelope.content_type.as_deref().map(str::to_owned),
-            meta: headers
-                .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .collect(),
+            meta: headers.collect(),
             ordering_key: ordering_key.map(Into::into),
             payload: text.map(str::to_owned),
             payload_hex,

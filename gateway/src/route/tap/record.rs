@@ -1,5 +1,6 @@
 //! The description of one tapped message, as the admin API returns it.
 
+use std::borrow::Cow;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use data_encoding::HEXLOWER;
@@ -7,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_engine::adapter::Preview;
+use weida_engine::conceal;
 use weida_engine::config::is_secret;
 use weida_engine::message::reserved::QUERY_HEADER;
 use weida_engine::{DropCause, Envelope, HeaderNames, Outcome};
@@ -276,7 +278,7 @@ impl MessageSample {
         };
         let header = |(name, value): (&str, &str)| {
             let name = shorten(name);
-            let value = shorten(shown_header(&name, value));
+            let value = shorten(&shown_header(&name, value));
             [name, value]
         };
         Self {
@@ -301,12 +303,13 @@ fn shorten(text: &str) -> String {
     }
 }
 
-/// Returns the value of a header as operators see it, which hides a possible credential.
-pub(crate) fn shown_header<'a>(name: &str, value: &'a str) -> &'a str {
+/// Returns the value of a header as operators see it, which hides a possible credential, and the
+/// values of the configuration's variables.
+pub(crate) fn shown_header<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
     let is_credential = HeaderNames::is_credential(&name.to_ascii_lowercase());
     if is_credential || is_secret(name) || name == QUERY_HEADER {
-        "***"
+        "***".into()
     } else {
-        value
+        conceal::header_variables(name, value)
     }
 }

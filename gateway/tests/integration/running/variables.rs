@@ -36,6 +36,7 @@ fn commands_need_only_their_own_variables_and_show_no_token() {
         [[broker]]
         name = 'hook'
         url = 'http://${HOOK_HOST}/${HOOK_TOKEN}'
+        http.headers.x-tenant = 'of ${HOOK_TOKEN}'
         [[broker]]
         name = 'socket'
         url = 'ws://${HOOK_HOST}/${HOOK_TOKEN}'
@@ -43,6 +44,7 @@ fn commands_need_only_their_own_variables_and_show_no_token() {
         name = 'up'
         from = { listener = 'mqtt', topic = 't' }
         to = { broker = 'hook', path = '/${HOOK_TOKEN}/{topic}' }
+        headers.set = { x-account = '${HOOK_TOKEN}', x-site = '${SITE_ID}' }
         [[route]]
         name = 'from-${SITE_ID}'
         from = { broker = 'socket', topic = 'a' }
@@ -80,6 +82,16 @@ fn commands_need_only_their_own_variables_and_show_no_token() {
     for command in ["check --connect", "routes test up --topic t --message 1"] {
         shown.push(run(&gateway, command, &environment));
     }
+    let tested = run(
+        &gateway,
+        "routes test up --json --topic t --message 1",
+        &environment,
+    );
+    assert!(
+        tested.contains("${SITE_ID}") && !tested.contains("north"),
+        "{tested}"
+    );
+    shown.push(tested);
     for text in shown {
         assert!(!text.contains(TOKEN), "{text}");
     }

@@ -34,7 +34,10 @@ impl Expander<'_> {
                 let keys = Vec::from_iter(self.keys.iter().map(String::as_str));
                 let key = keys.last().copied().unwrap_or_default();
                 let lookup = |name: &str| self.context.raw_variable(name);
-                let expansion = Expansion::new(key, text, (self.kind_of)(&keys), lookup);
+                let mut expansion = Expansion::new(key, text, (self.kind_of)(&keys), lookup);
+                if let [.., "headers", name] | [.., "headers", "set", name] = keys[..] {
+                    expansion.header = Some(name.to_owned());
+                }
                 text.clone_from(&expansion.text);
                 self.found.insert(node.origin.order(), expansion);
             }

@@ -128,6 +128,8 @@ pub(super) struct Expansion {
     pub(super) problems: Vec<(String, Problem)>,
     /// The values from the environment, each with whether it is in a path or a query.
     values: Vec<(Replacement, bool)>,
+    /// The name of the header whose value the string is, if any.
+    pub(super) header: Option<String>,
 }
 
 impl Expansion {
@@ -143,6 +145,7 @@ impl Expansion {
             text: String::new(),
             problems: Vec::new(),
             values: Vec::new(),
+            header: None,
         };
         let mut at = 0;
         for (token, spelling) in tokens(written) {
@@ -191,12 +194,17 @@ impl Expansion {
             .push((Replacement { value, written }, is_in_path));
     }
 
-    /// Returns the ways in which a diagnostic can quote the string or one of its values.
-    fn replacements(&self) -> impl Iterator<Item = Replacement> {
-        let whole = self.values.first().map(|_| Replacement {
+    /// Returns the whole string, unless no part of it is from the environment.
+    fn whole(&self) -> Option<Replacement> {
+        self.values.first().map(|_| Replacement {
             value: self.text.clone(),
             written: self.written.clone(),
-        });
+        })
+    }
+
+    /// Returns the ways in which a diagnostic can quote the string or one of its values.
+    fn replacements(&self) -> impl Iterator<Item = Replacement> {
+        let whole = self.whole();
         let values = self.values.iter().map(|(value, _)| value.clone());
         values.chain(whole).flat_map(|plain| {
             let quoted = format!("{:?}", plain.value);
@@ -234,8 +242,9 @@ pub(super) struct Expansions {
     strings: BTreeMap<Position, Expansion>,
     /// The values that are concealed in the diagnostics of other lines too.
     distinct: BTreeSet<Replacement>,
-    /// Keeps these values [registered](conceal::register).
+    /// These two keep their values [registered](conceal::Registry::register).
     _in_paths: Arc<[Replacement]>,
+    _in_headers: Arc<[(String, Replacement)]>,
 }
 
 impl Expansions {
@@ -245,10 +254,15 @@ impl Expansions {
         let in_paths = values.clone().filter(|(_, is_in_path)| *is_in_path);
         let in_paths = BTreeSet::from_iter(in_paths.map(|(value, _)| value.clone()));
         let in_paths = Arc::from_iter(in_paths);
-        conceal::register(&in_paths);
+        conceal::IN_PATHS.register(&in_paths);
+        let header = |string: &Expansion| string.header.clone().zip(string.whole());
+        let in_headers = BTreeSet::from_iter(strings.values().filter_map(header));
+        let in_headers = Arc::from_iter(in_headers);
+        conceal::IN_HEADERS.register(&in_headers);
         Self {
             distinct: values.map(|(value, _)| value.clone()).collect(),
             _in_paths: in_paths,
+            _in_headers: in_headers,
             strings,
         }
     }
