@@ -29,8 +29,10 @@ mod planner;
 mod read;
 mod readers;
 mod replies;
+mod report;
 mod resolve;
 mod settings;
+mod summaries;
 mod table;
 mod templates;
 mod timer;
@@ -57,6 +59,8 @@ use self::graph::{Edge, Graph, Vertex};
 pub(crate) use self::outer_guarantees::{OuterGuarantees, ReaderClass};
 use self::planner::Planner;
 use self::resolve::Resolved;
+pub use self::summaries::SummaryPlan;
+pub(crate) use self::summaries::totals_id;
 pub use self::table::{
     Buffer, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions, DeadLetterTo, Dedup,
     EndTarget, Protobuf, RateLimit, ReplyOptions, Report, Retry, RouteOptions, Timer,
@@ -66,6 +70,10 @@ pub use self::table::{
 pub const DEAD_LETTER_SUFFIX: &str = ".dead";
 /// Suffix that is appended to a route's name to name the route that carries its replies.
 pub const REPLY_SUFFIX: &str = ".reply";
+/// Suffix that is appended to a route's name to name the route that carries its summaries.
+pub const SUMMARY_SUFFIX: &str = ".summary";
+/// Suffix that is appended to a route's ID to name the stored totals of its open periods.
+pub const TOTALS_SUFFIX: &str = ".totals";
 
 /// The parts of the configuration that routes can refer to.
 #[derive(Debug, Clone, Copy)]
@@ -166,17 +174,20 @@ pub(crate) fn load(
 fn check_unique_ids<'a>(routes: impl Iterator<Item = &'a Resolved>, out: &mut Diagnostics) {
     let mut owners = HashMap::new();
     for Resolved { draft: route, .. } in routes {
-        let owner = *owners.entry(&route.id).or_insert(&route.name);
-        if *owner != route.name {
-            let key = if route.section.has("id") {
-                "id"
-            } else {
-                "name"
-            };
-            report!(out, error "E010" at route.section.value(key),
-                "routes `{owner}` and `{}` both have the ID `{}`", route.name, route.id;
-                help: "set another `id` on the route that should start with no state; \
-                       the default is the route's name");
+        let totals = route.summary_period().map(|_| totals_id(&route.id));
+        for id in [route.id.clone()].into_iter().chain(totals) {
+            let owner = *owners.entry(id.clone()).or_insert(&route.name);
+            if *owner != route.name {
+                let key = if route.section.has("id") {
+                    "id"
+                } else {
+                    "name"
+                };
+                report!(out, error "E010" at route.section.value(key),
+                    "routes `{owner}` and `{}` both have the ID `{id}`", route.name;
+                    help: "set another `id` on the route that should start with no state; \
+                           the default is the route's name");
+            }
         }
     }
 }
@@ -198,8 +209,10 @@ pub struct RouteConfig {
     pub request_spec: Option<Arc<RouteSpec>>,
     /// Whether no call starts while `max_in_flight` replies are undelivered.
     pub waits_for_replies: bool,
-    /// The destination.
+    /// The destination. With a `summary`, only the route of the summaries sends to it.
     pub to: AnyEnd,
+    /// The settings of `report.every`, if the route's messages go into totals.
+    pub summary: Option<SummaryPlan>,
     /// The reason the source and destination cannot provide at-least-once, if any.
     pub delivery_limit: Option<&'static str>,
     /// The units in which the messages of its sources keep their order, unless it sets `ordering_key`.
@@ -242,8 +255,20 @@ pub enum OwnSource {
     Timer(Duration),
     /// The replies that the destination of this route gives.
     Replies(RouteId),
+    /// The summaries of this route's readings.
+    Summaries(RouteId),
     /// The dead letters of this route.
     DeadLetters(RouteId),
+}
+
+impl OwnSource {
+    /// Returns whether the messages come from another route.
+    const fn is_route(&self) -> bool {
+        match self {
+            Self::Timer(_) => false,
+            Self::Replies(_) | Self::Summaries(_) | Self::DeadLetters(_) => true,
+        }
+    }
 }
 
 /// The limits of one route's dead-letter queue.
@@ -320,11 +345,12 @@ impl Vertex for RouteConfig {
 
 impl RouteConfig {
     /// Returns the route's source and destination. A route without [`from`](Self::from) has only a
-    /// destination.
+    /// destination, and one with a [`summary`](Self::summary) only a source.
     pub fn ends(&self) -> impl Iterator<Item = RouteEnd<'_>> {
         let sink = (&self.to, self.request_spec.as_ref().unwrap_or(&self.spec));
         let source = self.from.iter().map(|from| (from, &self.spec));
-        source.chain([sink]).map(|(end, spec)| RouteEnd {
+        let sink = self.summary.is_none().then_some(sink);
+        source.chain(sink).map(|(end, spec)| RouteEnd {
             end,
             spec,
             route_section: &self.section,
@@ -359,6 +385,25 @@ impl RouteConfig {
         self.route.name.as_str().strip_suffix(REPLY_SUFFIX)
     }
 
+    /// Returns the ID of the route whose summaries this route carries, if any.
+    pub(crate) const fn summaries_of(&self) -> Option<&RouteId> {
+        match &self.own_source {
+            Some(OwnSource::Summaries(origin)) => Some(origin),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the route whose summaries this route carries, if any.
+    pub(crate) fn summary_origin(&self) -> Option<&str> {
+        self.summaries_of()?;
+        self.route.name.as_str().strip_suffix(SUMMARY_SUFFIX)
+    }
+
+    /// Returns whether the route carries the replies, summaries or dead letters of another one.
+    pub(crate) fn is_carrier(&self) -> bool {
+        self.own_source.as_ref().is_some_and(OwnSource::is_route)
+    }
+
     /// Returns where the route or one of its keys is written.
     pub(crate) fn location(&self, key: Option<&str>) -> Location {
         key.map_or_else(|| self.section.location(), |key| self.section.key(key))
@@ -370,10 +415,14 @@ impl RouteConfig {
         let name = self.route.name.as_str();
         let derived =
             |key: &str, origin: &str| serde_json::json!({ "name": name, "from": { key: origin } });
-        let mut definition = match (self.dead_letter_origin(), self.reply_origin()) {
-            (Some(origin), _) => derived("dead_letters_of", origin),
-            (None, Some(origin)) => derived("replies_of", origin),
-            (None, None) => self.section.to_written_json(),
+        let mut definition = if let Some(origin) = self.dead_letter_origin() {
+            derived("dead_letters_of", origin)
+        } else if let Some(origin) = self.reply_origin() {
+            derived("replies_of", origin)
+        } else if let Some(origin) = self.summary_origin() {
+            derived("summaries_of", origin)
+        } else {
+            self.section.to_written_json()
         };
         if let Some(from) = &self.from {
             definition["from"] = from.section.to_written_json();
@@ -420,7 +469,7 @@ impl RouteConfig {
     /// Returns whether the destination is a weida peer or path.
     #[must_use]
     pub fn is_to_peer(&self) -> bool {
-        self.to.adapter.end_key.is_some()
+        self.to.adapter.end_key.is_some() && self.summary.is_none()
     }
 
     /// Returns the route's direction relative to weida peers, for the admin API.

@@ -5,25 +5,28 @@
 //! messages and counters.
 
 pub(crate) mod destination;
+mod last_values;
 mod orphan;
 mod owned_state;
 pub(crate) mod registry;
 mod replay;
 mod replies;
 pub mod rules;
+pub(crate) mod saved_values;
 mod spool_move;
+pub(crate) mod summary;
 pub(crate) mod tap;
 #[cfg(test)]
 pub(crate) mod tests;
 mod timer;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_core::Filter;
@@ -45,6 +48,7 @@ use weida_engine::{
 use weida_expr::Pipeline;
 
 use self::destination::Destination;
+use self::last_values::LastValues;
 pub(crate) use self::orphan::{Orphan, OrphanError};
 pub(crate) use self::owned_state::OwnedState;
 use self::replay::Replay;
@@ -52,12 +56,13 @@ pub(crate) use self::replay::{NewerValues, ReplayCounts};
 use self::replies::{ReplyRoute, ReplyWindow};
 use self::rules::{Neighbors, RouteRules};
 use self::spool_move::SpoolMove;
+use self::summary::{EndPeriods, SummaryEnds, SummaryRules};
 use self::tap::{RouteTaps, Selector, Tap};
 use self::timer::Timer;
 use crate::config::RouteConfig;
 use crate::plan::graph::{Edge, Graph};
 use crate::storage::{
-    DeadLetterQueue, KeyedRoute, Persistence, RouteStorage, StorageSettings, Unindexed,
+    DeadLetterQueue, KeyedRoute, Persistence, RouteStorage, StorageSettings, TotalsStore, Unindexed,
 };
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
@@ -78,6 +83,13 @@ pub struct RouteShared {
     reply_route: ArcSwapOption<ReplyRoute>,
     reply_window: watch::Sender<Option<ReplyWindow>>,
     calls: Mutex<mpsc::UnboundedReceiver<Call>>,
+    last_values: parking_lot::Mutex<Option<Arc<LastValues>>>,
+    summary: watch::Sender<Option<SummaryEnds>>,
+    pending_summaries: Arc<AtomicUsize>,
+    summary_commands: (
+        mpsc::Sender<summary::Command>,
+        Mutex<mpsc::Receiver<summary::Command>>,
+    ),
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
     pub(crate) moves: (mpsc::Sender<SpoolMove>, Mutex<mpsc::Receiver<SpoolMove>>),
     /// Whether the route has not started yet, or was removed and has drained.
@@ -94,6 +106,7 @@ impl RouteShared {
         let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
         let (replays, replay_rx) = mpsc::channel(MAX_REPLAYS);
         let (moves, move_rx) = mpsc::channel(MAX_REPLAYS);
+        let (summary_commands, summary_rx) = mpsc::channel(1);
         let engine = Engine::new(id.clone(), store);
         Arc::new(Self {
             calls: Mutex::new(engine.calls()),
@@ -106,6 +119,10 @@ impl RouteShared {
             timer: watch::Sender::new(None),
             reply_route: ArcSwapOption::empty(),
             reply_window: watch::Sender::new(None),
+            last_values: parking_lot::Mutex::default(),
+            summary: watch::Sender::new(None),
+            pending_summaries: Arc::default(),
+            summary_commands: (summary_commands, Mutex::new(summary_rx)),
             replays: (replays, Mutex::new(replay_rx)),
             moves: (moves, Mutex::new(move_rx)),
             is_stopped: AtomicBool::new(true),
@@ -181,8 +198,10 @@ impl RouteShared {
         let maintenance = stop.run_until_cancelled(maintenance);
         let own_ends = stop.run_until_cancelled(async {
             let mut calls = self.calls.lock().await;
+            let mut summary_commands = self.summary_commands.1.lock().await;
             tokio::join!(
                 timer::run(self.timer.subscribe()),
+                summary::run(self.summary.subscribe(), &mut summary_commands),
                 replies::forward(
                     &self.engine,
                     &mut calls,
@@ -385,7 +404,8 @@ impl RouteHandle {
     ) {
         let shared = &self.shared;
         let config = &self.config;
-        let rules = RouteRules::among(config, neighbors, Arc::clone(&shared.stats));
+        let mut rules = RouteRules::among(config, neighbors, Arc::clone(&shared.stats));
+        rules.share_last_values(&mut shared.last_values.lock());
         shared.ends.store(Some(Arc::new(self.ends.clone())));
         let route_tracer = RouteTracer::new(tracer, config);
         // The operator has chosen where dead letters go, whatever their senders may publish.
@@ -452,6 +472,50 @@ impl RouteHandle {
                 transform: self.config.reply_transform.clone(),
             })));
         }
+    }
+
+    /// Connects a route with `report.every` to the route of its summaries, and to its totals.
+    fn connect_summaries(&self, summary_route: Option<&Self>, store: Option<TotalsStore>) {
+        let rules = SummaryRules::new(&self.config);
+        let ends = rules.zip(summary_route).map(|(rules, route)| SummaryEnds {
+            readings: self.ends.clone(),
+            summaries: route.ends.clone(),
+            rules: Arc::new(rules),
+            pending: Arc::clone(&self.shared.pending_summaries),
+            store,
+        });
+        self.shared.summary.send_replace(ends);
+    }
+
+    /// Returns the number of open periods of `report.every`, and of summaries that have not been
+    /// delivered or spooled.
+    pub(crate) fn pending_summaries(&self) -> usize {
+        self.shared.pending_summaries.load(Ordering::Acquire)
+    }
+
+    /// [Retires](Engine::retire) the route, which then keeps no period open.
+    pub(crate) fn retire(&self) {
+        self.engine().retire();
+        let command = (EndPeriods::Send, oneshot::channel().0);
+        // If the channel is full, another command ends the periods.
+        let _: Result<(), _> = self.shared.summary_commands.0.try_send(command);
+    }
+
+    /// Ends the open periods of `report.every`, if the route has any, and waits for their summaries.
+    ///
+    /// # Cancel safety
+    /// The periods may still be ended after the future is dropped.
+    pub(crate) async fn end_periods(&self, how: EndPeriods) {
+        if self.config.summary.is_none() {
+            return;
+        }
+        let (done, is_done) = oneshot::channel();
+        let ended = async {
+            let commands = &self.shared.summary_commands.0;
+            let _: Result<(), _> = commands.send((how, done)).await;
+            let _: Result<(), _> = is_done.await;
+        };
+        self.shared.released.run_until_cancelled(ended).await;
     }
 
     /// Stops the route's timer, if it has one.
@@ -711,10 +775,10 @@ impl RouteHandle {
 }
 
 /// Returns `routes` in the order in which a message passes them: the readers of a path come after its
-/// writers.
+/// writers, and replies and summaries after their origin.
 pub(crate) fn writers_first(routes: &[Arc<RouteHandle>]) -> Vec<Arc<RouteHandle>> {
     let graph = Graph::new(routes.iter().map(|route| route.config()));
-    let order = graph.upstream_first(&[Edge::Path]).into_iter();
+    let order = graph.upstream_first(&Edge::OF_SENDERS).into_iter();
     order.map(|index| Arc::clone(&routes[index])).collect()
 }
 

@@ -17,6 +17,7 @@ mod row;
 pub(crate) mod shares;
 mod spool;
 mod startup;
+mod totals;
 
 pub use self::dead_letter::{DeadLetterQueue, StoredDeadLetter};
 pub use self::load::Persistence;
@@ -31,6 +32,7 @@ pub(crate) use self::route_store::StoreLimit;
 pub(crate) use self::row::MessageRow;
 pub(crate) use self::spool::SpoolPage;
 pub(crate) use self::startup::{Storage, load, open};
+pub(crate) use self::totals::TotalsStore;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -42,6 +42,7 @@ use self::sockets::ListenerSockets;
 use crate::config::{Config, RouteConfig};
 use crate::monitor::GatewayState;
 use crate::route::registry::{DrainingRoutes, RouteRegistry, serves};
+use crate::route::saved_values;
 use crate::storage::Persistence;
 use crate::telemetry::traces::Tracer;
 
@@ -205,6 +206,7 @@ impl Topology {
         logins.set_memory_limit(working_bytes);
         if self.active.config.is_none() {
             self.restore_pauses().await;
+            saved_values::restore(&config, routes.all()).await;
         }
         self.routes.carry_pauses(&routes).await;
         if self.active.config.is_none() {

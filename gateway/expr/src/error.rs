@@ -83,6 +83,9 @@ impl CompileProblem {
     #[must_use]
     pub fn help(&self) -> String {
         let help = match self {
+            Self::UnknownVariable(name) if name == crate::LAST => {
+                "write `json.last` for a field of the payload; only `report.on_change` has `last`"
+            }
             Self::UnknownVariable(name) => {
                 return format!(
                     "write `json.{name}` for a field of the payload, or \"{name}\" for text; the \

@@ -76,6 +76,19 @@ impl Expression {
         Ok(expression)
     }
 
+    /// Like [`compile`](Self::compile), for `report.on_change`, which may also read `last`.
+    ///
+    /// # Errors
+    /// See [`compile`](Self::compile).
+    pub fn compile_on_change(text: &str) -> Result<Self, CompileError> {
+        match Self::compile(text) {
+            Err(_) if text.contains(crate::LAST) => {
+                Self::compile_with(text, &[&crate::VARIABLES[..], &[crate::LAST]].concat())
+            }
+            compiled => compiled,
+        }
+    }
+
     pub(crate) fn compile_with(text: &str, variables: &[&str]) -> Result<Self, CompileError> {
         let error = |problem| CompileError {
             span: 0..text.len(),

@@ -68,6 +68,7 @@ pub use functions::steps_on_thread;
 pub use interpreter::THREAD_STACK_BYTES;
 pub use lookup::Lookup;
 pub use memory::set_memory_limit;
+pub use output::ReportedValue;
 pub use pipeline::{ArrivalStamps, Changes, Expressions, Pipeline, Step, Verdict};
 pub use protobuf::{DescriptorError, MessageType, SchemaError};
 pub use reply::ReplyTransform;
@@ -97,6 +98,9 @@ const VARIABLES: [&str; 15] = [
 
 /// The variables through which an expression reads the payload.
 pub const PAYLOAD_VARIABLES: [&str; 6] = ["json", "is_json", "cbor", "form", "protobuf", "payload"];
+
+/// The variable of `report.on_change` that holds its previous result.
+const LAST: &str = "last";
 
 /// The start of the name of each variable that describes the request of a reply.
 const REQUEST_PREFIX: &str = "request.";

@@ -1,5 +1,7 @@
 //! Converts the result of an expression to a condition, to text or to a payload.
 
+use std::cell::RefCell;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cel::common::types::{
@@ -8,6 +10,7 @@ use cel::common::types::{
 use cel::common::value::Val;
 use serde::ser::{Error as _, Serialize, Serializer};
 use weida_engine::ColumnValue;
+use weida_engine::message::envelope::SampleValue;
 
 use crate::big_integer::BigInteger;
 use crate::error::EvalProblem;
@@ -137,14 +140,33 @@ fn bytes_or_json(value: &dyn Val) -> Result<ColumnValue, EvalProblem> {
         .map_err(|error| EvalProblem::Encode(error.to_string()))
 }
 
-/// Encodes a value so that equal values have equal bytes. Unlike JSON, CBOR has every number.
-pub(crate) fn comparable(value: &dyn Val) -> Result<Vec<u8>, EvalProblem> {
+/// A result of `report.on_change`, in a form that can be compared.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ReportedValue {
+    /// The value, with zeros in the places of the `numbers`. Equal values have equal bytes.
+    pub encoded: Vec<u8>,
+    /// The numbers to which the route's deadband applies.
+    pub numbers: Vec<f64>,
+}
+
+pub(crate) fn comparable(
+    value: &dyn Val,
+    has_deadband: bool,
+) -> Result<ReportedValue, EvalProblem> {
+    let numbers = RefCell::default();
     let mut encoder = Encoder::new(value);
     encoder.unifies_numbers = true;
-    let mut out = Vec::new();
-    let written = ciborium::into_writer(&encoder, &mut out);
-    written.map_err(|error| EvalProblem::Encode(error.to_string()))?;
-    Ok(out)
+    encoder.numbers = has_deadband.then_some(&numbers);
+    let encoded = encoder.to_cbor()?;
+    Ok(ReportedValue {
+        encoded,
+        numbers: numbers.take(),
+    })
+}
+
+/// Encodes a value as CBOR, which unlike JSON has bytes and every number.
+pub(crate) fn cbor(value: &dyn Val) -> Result<Vec<u8>, EvalProblem> {
+    Encoder::new(value).to_cbor()
 }
 
 /// Returns a value as JSON, for display.
@@ -160,6 +182,8 @@ struct Encoder<'a, 'v> {
     depth: usize,
     /// Whether a double without a fraction is written as an integer.
     unifies_numbers: bool,
+    /// Collects the numbers for a deadband, which are then written as zeros.
+    numbers: Option<&'a RefCell<Vec<f64>>>,
 }
 
 impl<'a, 'v> Encoder<'a, 'v> {
@@ -168,7 +192,38 @@ impl<'a, 'v> Encoder<'a, 'v> {
             value,
             depth: 0,
             unifies_numbers: false,
+            numbers: None,
         }
+    }
+
+    fn to_cbor(&self) -> Result<Vec<u8>, EvalProblem> {
+        let mut out = Vec::new();
+        let written = ciborium::into_writer(self, &mut out);
+        written.map_err(|error| EvalProblem::Encode(error.to_string()))?;
+        Ok(out)
+    }
+
+    /// Adds `value` to the `numbers`, and returns whether it did. A number whose differences a double
+    /// cannot tell stays in the encoded value, so that each of its changes counts.
+    fn collects(&self, value: &dyn Val) -> bool {
+        let Some(numbers) = self.numbers else {
+            return false;
+        };
+        let number = if let Some(number) = value.downcast_ref::<CelDouble>() {
+            *number.inner()
+        } else if let Some(number) = value.downcast_ref::<CelInt>() {
+            *number.inner() as f64
+        } else if let Some(number) = value.downcast_ref::<CelUInt>() {
+            *number.inner() as f64
+        } else {
+            return false;
+        };
+        let mut numbers = numbers.borrow_mut();
+        let fits = number.abs() < MAX_EXACT_INTEGER && numbers.len() < SampleValue::MAX_NUMBERS;
+        if fits {
+            numbers.push(number);
+        }
+        fits
     }
 }
 
@@ -177,8 +232,11 @@ impl Serialize for Encoder<'_, '_> {
         let value = unwrap_optional(self.value);
         let depth = self.depth + 1;
         let unifies_numbers = self.unifies_numbers;
+        let numbers = self.numbers;
         if self.depth > MAX_VALUE_DEPTH {
             Err(S::Error::custom("it nests too deeply"))
+        } else if self.collects(value) {
+            out.serialize_i64(0)
         } else if let Some(text) = value.downcast_ref::<CelString<'_>>() {
             out.serialize_str(text)
         } else if let Some(number) = value.downcast_ref::<CelInt>() {
@@ -210,6 +268,7 @@ impl Serialize for Encoder<'_, '_> {
                 value: element.as_ref(),
                 depth,
                 unifies_numbers,
+                numbers,
             }))
         } else if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
             // CEL maps have no order. Sorting gives equal messages equal payloads.
@@ -221,11 +280,13 @@ impl Serialize for Encoder<'_, '_> {
                         value: key.inner(),
                         depth,
                         unifies_numbers,
+                        numbers: None,
                     },
                     Encoder {
                         value: field.as_ref(),
                         depth,
                         unifies_numbers,
+                        numbers,
                     },
                 )
             }))

@@ -1,6 +1,7 @@
 //! Evaluates the expressions of one route for a message.
 
 mod arrival;
+mod report;
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::error::{EvalError, EvalProblem, shorten};
 use crate::scope::{Scope, is_deletion};
 use crate::sharing::PayloadReader;
 use crate::split::{self, Parts};
-use crate::{Expression, Lookup, MessageType, output};
+use crate::{Expression, Lookup, MessageType, ReportedValue, output};
 
 /// The entry of [`Envelope::name_values`] that marks the parts of a message that `when` excludes.
 const EXCLUDED_PART: &str = "@excluded-part";
@@ -41,10 +42,14 @@ pub struct Expressions {
     pub id_headers: Vec<String>,
     /// The expressions in the templates of the destination.
     pub destination: Vec<Expression>,
+    /// Those of them that read a reading, if the route's messages are summaries.
+    pub of_readings: Vec<Expression>,
     /// The expressions in the template of the ordering key.
     pub ordering_key: Vec<Expression>,
     /// The value whose changes the route reports.
     pub on_change: Option<Expression>,
+    /// Whether the numbers in that value are compared with a deadband.
+    pub has_deadband: bool,
     /// The headers to compute, by name.
     pub headers: Vec<(String, Expression)>,
     /// The new payload.
@@ -97,8 +102,9 @@ pub struct Changes<'a> {
     pub name_values: Headers,
     /// Whether the ordering key cannot be built, because the message is a deletion.
     pub lacks_ordering_key: bool,
-    /// The encoded result of `on_change`, unless the message is a deletion.
-    pub reported_value: Option<Vec<u8>>,
+    /// The result of `on_change`, unless the message is a deletion, or the expression
+    /// [reads `last`](Pipeline::reads_last).
+    pub reported_value: Option<ReportedValue>,
     /// For a deletion, the least that it must mean to a destination, given what it has skipped.
     pub deletion_needs: Option<Deletions>,
     headers: Vec<(&'a str, Option<String>)>,
@@ -283,7 +289,6 @@ impl Pipeline {
             split,
             destination,
             ordering_key,
-            on_change,
             headers,
             transform,
             ..
@@ -322,7 +327,10 @@ impl Pipeline {
             let parts = Parts::new(envelope, payloads, &self.expressions.id_headers);
             return Ok(Verdict::Split(Box::new(parts)));
         }
-        let mut changes = Changes::default();
+        let mut changes = Changes {
+            name_values: self.values_of_readings(envelope)?,
+            ..Changes::default()
+        };
         if !run.name_values("to", destination, &mut changes.name_values)? {
             return Ok(Verdict::Filter(
                 "a deletion has no payload to build the destination name from",
@@ -337,11 +345,7 @@ impl Pipeline {
         if changes.lacks_ordering_key && !is_applied {
             return Ok(Verdict::Filter(DELETION_IS_FILTERED));
         }
-        if let Some(on_change) = on_change.as_ref()
-            && !is_deletion
-        {
-            changes.reported_value = run.reported_value(on_change)?;
-        }
+        changes.reported_value = self.reported_value(&mut run)?;
         let mut computed = Headers::new();
         for (name, expression) in headers {
             let value = run.step(
@@ -385,13 +389,13 @@ impl Pipeline {
     #[must_use]
     pub fn evaluate_excluded(&self, envelope: &Envelope) -> Option<Changes<'_>> {
         let expressions = &self.expressions;
-        let on_change = expressions.on_change.as_ref()?;
+        expressions.on_change.as_ref()?;
         let mut run = self.run(envelope, None);
         if run.is_deletion || self.may_split(envelope) {
             return None;
         }
         let mut changes = Changes {
-            reported_value: run.reported_value(on_change).ok()?,
+            reported_value: self.reported_value(&mut run).ok()?,
             ..Changes::default()
         };
         for names in [&expressions.destination, &expressions.ordering_key] {
@@ -487,6 +491,9 @@ impl NameEvaluator for Pipeline {
             }
         }
         let original = envelope.clone().into_original();
+        if original.original != Original::Unavailable {
+            values = self.values_of_readings(&original)?;
+        }
         let mut run = Run {
             is_deletion: false,
             ..self.run(&original, None)
@@ -597,10 +604,6 @@ impl Run<'_, '_> {
                 problem,
             }),
         }
-    }
-
-    fn reported_value(&mut self, on_change: &Expression) -> Result<Option<Vec<u8>>, EvalError> {
-        self.step(&"report.on_change", on_change, output::comparable)
     }
 
     /// Adds the values that `values` lacks. Returns `false` if one needs the payload of a deletion.

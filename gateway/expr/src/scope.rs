@@ -28,6 +28,8 @@ pub(crate) struct Scope<'a> {
     pub(crate) has_microsecond_times: bool,
     /// The variables of the request, if the message is a reply.
     pub(crate) request: Option<Box<Self>>,
+    /// The previous result of `on_change`.
+    pub(crate) last: Option<Arc<dyn Val>>,
     /// Shares the decoded payload with other routes.
     pub(crate) reader: Option<&'a Arc<PayloadReader>>,
     /// The variables and fields that any of the route's expressions reads.
@@ -61,6 +63,7 @@ impl<'a> Scope<'a> {
             envelope,
             has_microsecond_times: false,
             request: None,
+            last: None,
             reader: None,
             reads,
             field_names,
@@ -344,6 +347,7 @@ impl VariableResolver for Resolver<'_, '_> {
             "content_type" => text(envelope.content_type.as_deref().unwrap_or_default()),
             "principal" => CowVal::owned(CelString::from(scope.principal())),
             "lookup" => CowVal::Borrowed(&*scope.lookup?.value),
+            crate::LAST => CowVal::Borrowed(&**scope.last.as_ref()?),
             "received_at" => CowVal::owned(time::from_nanos(scope.arrival_nanos())),
             _ => {
                 let index: usize = name.strip_prefix('@')?.parse().ok()?;

@@ -49,7 +49,7 @@ const KEYS: [AdvisedKey; 7] = [
 ];
 
 fn has_table(route: &RouteConfig) -> bool {
-    route.dead_letter_origin().is_none() && route.replies_of().is_none() && !route.is_peer_writer()
+    !route.is_carrier() && !route.is_peer_writer()
 }
 
 /// Returns whether `check` would accept `overflow = "spill"` as a new key of `route`.

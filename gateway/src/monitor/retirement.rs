@@ -47,7 +47,7 @@ impl GatewayState {
         // This comes first, so that a concurrent reload retires the routes that it adds.
         registry.process().shared::<Retirement>().begin();
         for route in registry.active().all() {
-            route.engine().retire();
+            route.retire();
         }
         true
     }
@@ -95,6 +95,13 @@ impl GatewayState {
                 let cause = cause.map(|cause| format!(": {cause}")).unwrap_or_default();
                 let reason = format!("{messages} messages are not delivered{cause}");
                 add(subject.clone(), reason);
+            }
+            let summaries = route.pending_summaries();
+            if summaries > 0 {
+                add(
+                    subject.clone(),
+                    format!("{summaries} summaries are not delivered"),
+                );
             }
             let dead_letters = route.dead_letters().map_or(0, |queue| queue.size().0);
             if dead_letters > 0 {

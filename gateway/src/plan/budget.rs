@@ -1,13 +1,14 @@
 //! Divides the memory for messages among the routes.
 //!
-//! A route holds messages in several *pools*: its buffer, what its source reads ahead, and the
-//! writes to its spool. If the pools of all routes do not fit into the budget, the largest ones
-//! are lowered to a common limit. No pool borrows from another, so a stalled route cannot take the
-//! memory of the others.
+//! A route holds messages in several *pools*: its buffer, what its source reads ahead, the
+//! writes to its spool, and the values or totals of `report`. If the pools of all routes do not fit
+//! into the budget, the largest ones are lowered to a common limit. No pool borrows from another, so a
+//! stalled route cannot take the memory of the others.
 
 use weida_engine::adapter::ReadAhead;
 use weida_engine::config::MIB;
-use weida_engine::engine::RouteSettings;
+use weida_engine::engine::{ReportSettings, RouteSettings};
+use weida_expr::Pipeline;
 
 use super::RouteConfig;
 use super::graph::{Edge, Graph};
@@ -29,6 +30,8 @@ const DEAD_LETTER_DIVISOR: u64 = 2;
 const MIN_BUDGET: u64 = 4 * MIB;
 /// The smallest pool, which still holds a batch of small messages.
 const MIN_POOL_BYTES: usize = 64 << 10;
+/// The smallest pool for `report`, which still holds the topics of a small site.
+const MIN_REPORT_BYTES: usize = 1 << 20;
 /// The memory for an ordering key that waits on disk.
 const WAITING_KEY_BYTES: u64 = 1024;
 /// The waiting keys of a route may take half as much as the budget, from the other half of the memory.
@@ -43,6 +46,7 @@ struct Pools {
     buffer: usize,
     window: usize,
     largest_read: usize,
+    report: usize,
 }
 
 impl Pools {
@@ -71,8 +75,11 @@ impl Pools {
             ReadAhead::Messages(count) => (messages(count), oversized),
             ReadAhead::MaxInFlight => (messages(route.settings.max_in_flight), oversized),
         };
+        let report = route.draft.options.report.as_ref();
+        let report = report.map_or(0, |report| report.max_bytes());
         Self {
             buffer,
+            report: report.min(limit.max(MIN_REPORT_BYTES)),
             window: window.min(limit),
             largest_read: largest_read.min(limit).max(message),
         }
@@ -84,6 +91,9 @@ impl Pools {
         let report = settings.report;
         if report.is_some_and(|report| !report.interval.is_zero()) {
             sizes.push(self.buffer);
+        }
+        if self.report > 0 {
+            sizes.push(self.report);
         }
         sizes
     }
@@ -133,6 +143,11 @@ impl Budget {
         }
     }
 
+    /// Returns the memory for the values or totals of the `report` of `route`.
+    pub(super) fn report_bytes(&self, route: &Resolved) -> usize {
+        Pools::new(route, self.pool_bytes).report
+    }
+
     /// Returns the settings of `route` within its share.
     pub(super) fn settings(&self, route: &Resolved, graph: &Graph<'_, Resolved>) -> RouteSettings {
         let mut pools = Pools::new(route, self.pool_bytes);
@@ -142,12 +157,17 @@ impl Budget {
         }
         // Each open call can bring a reply, which waits in the window of the route that carries it.
         let carriers = graph.readers(route, Edge::Replies);
+        let carriers = carriers.filter(|carrier| carrier.draft.carries_replies());
         let windows = carriers.map(|carrier| self.settings(carrier, graph).window_messages());
         RouteSettings {
             buffer_bytes: pools.buffer,
             window_bytes: pools.window,
             max_read_bytes: pools.largest_read,
             max_waiting_keys: self.waiting_keys,
+            report: route.settings.report.map(|report| ReportSettings {
+                max_bytes: pools.report / value_tables(route.pipeline.as_deref()),
+                ..report
+            }),
             max_in_flight: windows.fold(route.settings.max_in_flight, usize::min),
             ..route.settings.clone()
         }
@@ -160,9 +180,21 @@ pub(crate) fn max_bytes(routes: &[RouteConfig]) -> u64 {
     routes.iter().map(own_bytes).fold(0, u64::saturating_add)
 }
 
+/// Returns how many tables share the pool of `report`: that of the engine, and that of `last`.
+fn value_tables(pipeline: Option<&Pipeline>) -> usize {
+    match pipeline.and_then(Pipeline::reads_last) {
+        Some(_) => 2,
+        None => 1,
+    }
+}
+
 /// Returns the most payload bytes in the pools of a route.
 fn own_bytes(route: &RouteConfig) -> u64 {
+    let tables = value_tables(route.pipeline.as_deref());
+    let values = (route.settings.report).map(|report| report.max_bytes * tables);
+    let totals = route.summary.as_ref().map(|summary| summary.max_bytes);
     let pools = Pools {
+        report: values.or(totals).unwrap_or(0),
         buffer: route.settings.buffer_bytes,
         window: route.settings.window_bytes,
         largest_read: route.settings.max_read_bytes,

@@ -32,7 +32,7 @@ type TopicPattern = Vec<Level>;
 struct Hop<'a> {
     route: &'a RouteConfig,
     /// The route whose source supplies the messages. This is `route` itself, unless `route` carries
-    /// another route's dead letters or replies.
+    /// another route's dead letters, replies or summaries.
     origin: &'a RouteConfig,
     reads: Vec<TopicPattern>,
     writes: Vec<TopicPattern>,
@@ -53,6 +53,14 @@ pub(super) fn check(routes: &[RouteConfig], resolved: &[Resolved], out: &mut Dia
             report!(out, error "E039" at writer.route.to.section.location(),
                 "the replies would go to the broker and {key} that their requests came from";
                 help: "set another `{key}` in `reply.to`, such as \"reply{}{{topic}}\"",
+                writer.route.sink.syntax.separator());
+        } else if writer.route.summaries_of().is_some()
+            && republishes_unchanged(writer.origin, writer.route)
+        {
+            let key = writer.route.sink.template_key;
+            report!(out, error "E039" at writer.route.to.section.location(),
+                "the summaries would go to the broker and {key} that their readings came from";
+                help: "set another `{key}` in `to`, such as \"summary{}{{topic}}\"",
                 writer.route.sink.syntax.separator());
         } else if republishes_unchanged(writer.route, writer.route) {
             let to = &writer.route.to;

@@ -13,9 +13,9 @@ use weida_expr::{
     Pipeline, ReplyTransform, Types,
 };
 
-use super::RouteOptions;
 use super::guarantee::RouteDraft;
 use super::templates::Templates;
+use super::{RouteOptions, summaries};
 
 /// Compiles all expressions of a route. Returns `None` if it has no valid one.
 pub(super) fn compile_route(
@@ -29,20 +29,25 @@ pub(super) fn compile_route(
     let options = &draft.options;
     check_templates(draft, templates, out);
     let [input_type, output_type] = message_types(draft, data_dir, out).unwrap_or_default();
-    let compile = |text: &str, result, location: Location, out: &mut Diagnostics| {
-        let expression = compile(text, result, options, location.clone(), out)?;
+    let check = |text: &str, compiled, location: Location, out: &mut Diagnostics| {
+        let expression = check_compiled(text, compiled, options, location.clone(), out)?;
         check_protobuf_fields(&expression, input_type.as_ref(), location, out);
         Some(expression)
     };
+    let compile = |text: &str, result, location: Location, out: &mut Diagnostics| {
+        let compiled = Expression::compile(text).and_then(|compiled| compiled.returning(result));
+        check(text, compiled, location, out)
+    };
+    let report = options.report.as_ref();
+    let on_change = report.and_then(|report| report.on_change.as_deref());
+    let on_change = on_change.and_then(|text| {
+        let compiled = Expression::compile_on_change(text);
+        check(text, compiled, section.value("report.on_change"), out)
+    });
     let mut compile_key =
         |key: &str, text: Option<&String>, result| compile(text?, result, section.value(key), out);
     let when = compile_key("when", options.when.as_ref(), Types::BOOL);
     let split = compile_key("split", options.split.as_ref(), Types::COLLECTION);
-    let on_change = options
-        .report
-        .as_ref()
-        .and_then(|report| report.on_change.as_ref());
-    let on_change = compile_key("report.on_change", on_change, Types::ANY);
     let transform = compile_key("transform", options.transform.as_ref(), Types::ANY);
     let headers = options.headers.compute.iter().filter_map(|(name, text)| {
         let key = format!("headers.compute.{name}");
@@ -83,7 +88,9 @@ pub(super) fn compile_route(
             templates.ordering_key.as_ref(),
             section.value("ordering_key"),
         ),
+        of_readings: names_of_readings(draft, templates),
         on_change,
+        has_deadband: report.is_some_and(|report| report.deadband > Some(0.0)),
         headers,
         transform,
         columns,
@@ -97,6 +104,20 @@ pub(super) fn compile_route(
         options.headers.content_type.as_deref(),
         max_message_bytes,
     )
+}
+
+/// Returns [`Expressions::of_readings`].
+fn names_of_readings(draft: &RouteDraft, templates: &Templates) -> Vec<Expression> {
+    if !draft.carries_summaries() {
+        return Vec::new();
+    }
+    let others = (draft.sink.text_templates.iter())
+        .zip(templates.of_destination().skip(1))
+        .filter(|(text, _)| summaries::reads_reading(&draft.sink, text));
+    let names = others.map(|(_, name)| name).chain([templates.topic()]);
+    // An invalid expression has its own error.
+    let texts = names.flat_map(Template::expressions);
+    texts.flat_map(Expression::compile).collect()
 }
 
 fn check_protobuf_fields(
@@ -140,7 +161,9 @@ fn check_report_of_parts<'a>(
     names: impl Iterator<Item = &'a Template>,
     out: &mut Diagnostics,
 ) {
-    if draft.options.split.is_none() || draft.options.report.is_none() {
+    // A summary counts each part.
+    let compares = draft.options.report.is_some() && draft.summary_period().is_none();
+    if draft.options.split.is_none() || !compares {
         return;
     }
     // The parts differ only in their payloads. An invalid expression has its own error.
@@ -184,7 +207,11 @@ fn check_value_in_names<'a>(
         return;
     };
     // An invalid expression has its own error.
-    let Some(Ok(value)) = report.on_change.as_deref().map(Expression::compile) else {
+    let Some(Ok(value)) = report
+        .on_change
+        .as_deref()
+        .map(Expression::compile_on_change)
+    else {
         return;
     };
     let in_key = Vec::from_iter(ordering_key.into_iter().flat_map(Template::expressions));
@@ -489,14 +516,15 @@ fn check_variables(
     }
 }
 
-fn compile(
+/// Reports the problems of the result of compiling `text`.
+fn check_compiled(
     text: &str,
-    result: Types,
+    compiled: Result<Expression, CompileError>,
     options: &RouteOptions,
     location: Location,
     out: &mut Diagnostics,
 ) -> Option<Expression> {
-    let error = match Expression::compile(text).and_then(|compiled| compiled.returning(result)) {
+    let error = match compiled {
         Ok(expression) => {
             check_variables(&expression, options, &location, out);
             return Some(expression);

@@ -35,6 +35,7 @@ pub(crate) trait Vertex {
 pub(crate) enum Edge {
     /// A published path, a queue or a durable subscription.
     Path,
+    /// The replies of a route's destination, or the summaries of its readings. No route has both.
     Replies,
     DeadLetters,
 }
@@ -50,7 +51,7 @@ impl Edge {
         match route.own_source() {
             None => route.source().own_path.map(|_| Self::Path),
             Some(OwnSource::Timer(_)) => None,
-            Some(OwnSource::Replies(_)) => Some(Self::Replies),
+            Some(OwnSource::Replies(_) | OwnSource::Summaries(_)) => Some(Self::Replies),
             Some(OwnSource::DeadLetters(_)) => Some(Self::DeadLetters),
         }
     }
@@ -77,7 +78,9 @@ impl<'a> JunctionName<'a> {
         match route.own_source() {
             None => Self::of_path(route.source().own_path, &route.source().node),
             Some(OwnSource::Timer(_)) => None,
-            Some(OwnSource::Replies(origin)) => Some(Self::Replies(origin)),
+            Some(OwnSource::Replies(origin) | OwnSource::Summaries(origin)) => {
+                Some(Self::Replies(origin))
+            }
             Some(OwnSource::DeadLetters(origin)) => Some(Self::DeadLetters(origin)),
         }
     }

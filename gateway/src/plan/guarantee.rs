@@ -80,6 +80,10 @@ impl RouteDraft {
         matches!(self.own_source, Some(OwnSource::Replies(_)))
     }
 
+    pub(super) const fn carries_summaries(&self) -> bool {
+        matches!(self.own_source, Some(OwnSource::Summaries(_)))
+    }
+
     pub(super) fn is_from_listener(&self) -> bool {
         self.from.iter().any(|from| from.section.has("listener"))
     }
@@ -366,11 +370,9 @@ impl RouteDraft {
         } else {
             !origin.can_all_wait()
         };
-        // A reply must not cost another call, and a dead letter must not stop the route that it is from.
-        let is_carrier = matches!(
-            self.own_source,
-            Some(OwnSource::Replies(_) | OwnSource::DeadLetters(_))
-        );
+        // A reply must not cost another call, and a summary or a dead letter must not stop the route
+        // that it is from.
+        let is_carrier = self.own_source.as_ref().is_some_and(OwnSource::is_route);
         (is_needed || is_carrier) && self.has_default_spool()
     }
 

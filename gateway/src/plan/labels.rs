@@ -21,6 +21,8 @@ impl RouteConfig {
             format!("dead letters of {origin}")
         } else if let Some(origin) = self.reply_origin() {
             format!("replies of {origin}")
+        } else if let Some(origin) = self.summary_origin() {
+            format!("summaries of {origin}")
         } else if self.is_peer_writer() {
             "peers".to_owned()
         } else {
@@ -30,7 +32,13 @@ impl RouteConfig {
 
     /// Describes the destination, like [`source_summary`](Self::source_summary).
     pub(crate) fn destination_summary(&self) -> String {
-        summary(&self.to)
+        match &self.summary {
+            Some(plan) => format!(
+                "a summary every {}",
+                humantime::format_duration(plan.period)
+            ),
+            None => summary(&self.to),
+        }
     }
 }
 

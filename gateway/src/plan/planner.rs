@@ -11,9 +11,10 @@ use super::budget::Budget;
 use super::graph::{Edge, Graph};
 use super::otherwise::SourceKey;
 use super::replies::ReplyPolicies;
+use super::report::ReportScopes;
 use super::resolve::Resolved;
 use super::settings::MAX_PENDING_REPLIES;
-use super::{OwnSource, RouteConfig, RouteScope, calls, ends, otherwise};
+use super::{OwnSource, RouteConfig, RouteScope, SummaryPlan, calls, ends, otherwise};
 
 /// The enabled routes of a gateway, and what they share.
 pub(super) struct Planner<'a> {
@@ -21,6 +22,7 @@ pub(super) struct Planner<'a> {
     budget: Budget,
     bridges: Bridges<'a>,
     reply_policies: ReplyPolicies<'a>,
+    report_scopes: ReportScopes<'a>,
     has_deny_rules: bool,
     /// By junction, the HTTP listeners from which its messages come. `None` is any other source.
     http_listeners: Vec<BTreeSet<Option<&'a Arc<str>>>>,
@@ -33,7 +35,7 @@ pub(super) struct Planner<'a> {
 impl<'a> Planner<'a> {
     /// `graph` has these `routes`, and `alternatives` are those of [`otherwise::alternatives`].
     pub(super) fn new(
-        scope: RouteScope<'_>,
+        scope: RouteScope<'a>,
         routes: &'a [Resolved],
         graph: &'a Graph<'a, Resolved>,
         alternatives: &'a HashMap<SourceKey, Vec<&'a Resolved>>,
@@ -50,6 +52,7 @@ impl<'a> Planner<'a> {
             budget: Budget::new(routes, scope.settings.memory_high),
             bridges: Bridges::new(routes, graph),
             reply_policies: ReplyPolicies::new(routes),
+            report_scopes: ReportScopes::new(scope, graph),
             has_deny_rules: scope.acl.iter().any(|rule| !rule.deny_publish.is_empty()),
             http_listeners: graph.entries(&Edge::ALL, |_| true, http_listener),
             alternatives,
@@ -66,6 +69,10 @@ impl<'a> Planner<'a> {
         let options = &draft.options;
         let max_wait = draft.source.origin.flow.max_wait();
         let max_wait_at_readers = draft.one_way().lets_readers_keep().then_some(max_wait);
+        let mut settings = self.budget.settings(resolved, self.graph);
+        if let Some(report) = &mut settings.report {
+            report.scope = self.report_scopes.of(resolved);
+        }
         let spec = RouteSpec {
             route: Route {
                 readers: self.readers_for_listener(resolved),
@@ -75,7 +82,7 @@ impl<'a> Planner<'a> {
             },
             source: draft.source.clone(),
             sink: draft.sink.clone(),
-            settings: self.budget.settings(resolved, self.graph),
+            settings,
             loss: match options.delivery {
                 Some(DeliveryClass::AtMostOnce) => LossPolicy::Accept,
                 Some(DeliveryClass::AtLeastOnce) => LossPolicy::Forbid,
@@ -92,7 +99,8 @@ impl<'a> Planner<'a> {
             reverses: self.bridges.reversed_routes(resolved),
             dead_letters_of: match &draft.own_source {
                 Some(OwnSource::DeadLetters(origin)) => Some(origin.clone()),
-                Some(OwnSource::Timer(_) | OwnSource::Replies(_)) | None => None,
+                Some(OwnSource::Timer(_) | OwnSource::Replies(_) | OwnSource::Summaries(_))
+                | None => None,
             },
         };
         RouteConfig {
@@ -104,6 +112,7 @@ impl<'a> Planner<'a> {
             from: draft.from.clone(),
             own_source: draft.own_source.clone(),
             to: draft.to.clone(),
+            summary: SummaryPlan::of(resolved, self.budget.report_bytes(resolved)),
             delivery_limit: draft.delivery_limit(),
             ordering_units: resolved.ordering_units(),
             max_hops: options.max_hops.get(),

@@ -37,8 +37,8 @@ fn count_socket_uses(root: &Section) -> SocketUses {
     uses
 }
 
-/// Returns the routes whose tables have no errors, in file order. Each is followed by the route of
-/// its replies. Those for opposite directions, peers and dead letters come last.
+/// Returns the routes whose tables have no errors, in file order. Each is followed by the routes of
+/// its summaries and replies. Those for opposite directions, peers and dead letters come last.
 pub(super) fn drafts(scope: RouteScope<'_>, out: &mut Diagnostics) -> Vec<RouteDraft> {
     let mut reader = RouteReader {
         scope,
@@ -47,9 +47,11 @@ pub(super) fn drafts(scope: RouteScope<'_>, out: &mut Diagnostics) -> Vec<RouteD
     };
     let mut drafts = Vec::new();
     for table in readers::with_default_patterns(scope) {
-        if let Some(draft) = reader.draft(table, out) {
-            let replies = reader.reply_draft(&draft, out);
+        if let Some(mut draft) = reader.draft(table, out) {
+            let summaries = reader.summary_draft(&mut draft, out);
+            let replies = reader.reply_draft(summaries.as_ref().unwrap_or(&draft), out);
             drafts.push(draft);
+            drafts.extend(summaries);
             drafts.extend(replies);
         }
     }

@@ -329,7 +329,7 @@ fn enter_route(origin: &Origin, route: &RouteDraft) -> Origin {
         senders: origin.senders.clone(),
         ..route.source.origin.clone()
     };
-    if route.carries_replies() {
+    if route.carries_replies() || route.carries_summaries() {
         own.flow = origin.flow;
     }
     own
@@ -349,7 +349,12 @@ fn with_origin(route: &RouteDraft, origin: Origin, scope: RouteScope<'_>) -> Rou
             }
         }
         // A destination may treat the messages of a fan-out differently. It has reported its errors.
-        Flow::FanOut if draft.is_reader() && !draft.sends_requests && !draft.sink.has_readers() => {
+        Flow::FanOut
+            if draft.is_reader()
+                && !draft.sends_requests
+                && !draft.sink.has_readers()
+                && draft.summary_period().is_none() =>
+        {
             let mut end = scope.of_end(route.id.as_str());
             end.source = Some(&draft.source);
             draft.sink = draft.to.sink_caps(
@@ -469,6 +474,11 @@ fn route(
 fn dead_letter_route(draft: &RouteDraft, feed: &Feed) -> Option<RouteId> {
     if draft.dead_letter_to() == DeadLetterTo::Route {
         return Some(RouteId::new(&format!("{}{DEAD_LETTER_SUFFIX}", draft.id)));
+    }
+    if let Some(OwnSource::Summaries(origin)) = &draft.own_source
+        && draft.section.is_table("dead_letter.to")
+    {
+        return Some(RouteId::new(&format!("{origin}{DEAD_LETTER_SUFFIX}")));
     }
     if !draft.is_reader() || draft.section.has("dead_letter.to") {
         return None;

@@ -5,13 +5,13 @@ use std::time::Duration;
 use weida_engine::adapter::{DeadLetterOverflow, Replies, SinkOrder, Spread};
 use weida_engine::config::{Count, Size};
 use weida_engine::engine::{
-    DeadLetterTarget, DedupSettings, Lifetime, Ordering, OwnKeys, Rate, ReportSettings,
-    RequestSettings, RouteSettings,
+    DeadLetterTarget, DedupSettings, Lifetime, Ordering, OwnKeys, Rate, RequestSettings,
+    RouteSettings,
 };
 use weida_engine::{AckOn, DeliveryClass, Guarantee, RetainPolicy, Route};
 
 use super::guarantee::RouteDraft;
-use super::{DeadLetterBounds, DeadLetterTo, RateLimit};
+use super::{DeadLetterBounds, DeadLetterTo, RateLimit, Report};
 
 /// Maximum number of requests of one route that wait for a reply.
 pub(super) const MAX_PENDING_REPLIES: usize = 4096;
@@ -183,12 +183,7 @@ impl RouteDraft {
                 entries: dedup.entries.get(),
                 header: dedup.header.as_str().into(),
             }),
-            report: options.report.as_ref().map(|report| ReportSettings {
-                interval: report
-                    .min_interval
-                    .map_or(Duration::ZERO, |time| time.get()),
-                max_topics: report.max_topics.get(),
-            }),
+            report: options.report.as_ref().and_then(Report::settings),
             ..RouteSettings::default()
         }
     }

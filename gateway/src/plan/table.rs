@@ -54,7 +54,8 @@ pub struct RouteOptions {
     /// they are, and other values as JSON. Set `headers.content_type` to `application/cbor` for
     /// CBOR.
     pub transform: Option<String>,
-    /// Forwards a topic only when it has changed, or at most once per interval.
+    /// Forwards a topic only when it has changed, at most once per interval, or as a summary of each
+    /// period.
     pub report: Option<Report>,
     /// Reads or writes payloads as Protocol Buffers.
     pub protobuf: Option<Protobuf>,
@@ -144,16 +145,28 @@ pub struct Timer {
     pub every: Option<Time<100, YEAR>>,
 }
 
-/// A route's report by exception. Other messages are acknowledged and count as filtered.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+/// The messages that a route forwards for a topic: its changes, or summaries.
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct Report {
     /// A CEL expression, such as `json.temp` or `payload`. A message is forwarded only if the value
-    /// differs from the last one that was forwarded for its topic.
+    /// differs from the last one that was forwarded for its topic. The others count as filtered. The
+    /// variable `last` is the result for the topic's previous message, or `null`.
     pub on_change: Option<String>,
+    /// A number in the value of `on_change`, also inside a list or map, has changed only if it
+    /// differs by more than this from the last one that was forwarded.
+    pub deadband: Option<f64>,
     /// The least time between two messages of a topic. At its end, the newest one is forwarded.
     pub min_interval: Option<Time<1, YEAR>>,
-    /// Maximum number of remembered topics. The next message of a forgotten one is forwarded.
+    /// An unchanged message is forwarded if none of its topic has been for this long. The gateway
+    /// never repeats a message.
+    pub max_interval: Option<Time<1, YEAR>>,
+    /// The length of a period. For each topic and period, the route forwards one summary of the JSON
+    /// readings instead of them, over a route named `NAME.summary`. It excludes all other keys
+    /// but `max_topics`.
+    pub every: Option<Time<1000, YEAR>>,
+    /// Maximum number of remembered topics. The next message of a forgotten one is forwarded. With
+    /// `every`, a reading of a further topic gets a summary of its own.
     #[default(Count::new(100_000))]
     pub max_topics: Count<1, 10_000_000>,
 }

@@ -14,6 +14,7 @@ use super::host::{SignalAction, Signals};
 use super::reload::Gateway;
 use crate::admin::Status;
 use crate::monitor::{GatewayState, Stop, timestamp};
+use crate::route::saved_values;
 use crate::topology::drain::DrainReport;
 
 /// Drains the gateway. SIGQUIT or a second signal aborts the drain.
@@ -78,6 +79,10 @@ async fn drain(
     if let Some(topology) = gateway.topology.take() {
         let remaining = limit.saturating_sub(start.elapsed());
         report = topology.into_shutdown().run(remaining, abort).await;
+        let routes = gateway.state.routes().to_vec();
+        abort
+            .run_until_cancelled(saved_values::save(&gateway.config, &routes))
+            .await;
         let stop = Stop {
             at: timestamp(),
             has_failed: gateway.failed.is_cancelled(),

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 use weida_engine::adapter::{PEER_WRITER_PREFIX, RETURN_SUFFIX};
 
 use crate::hints;
-use crate::plan::{DEAD_LETTER_SUFFIX, REPLY_SUFFIX};
+use crate::plan::{DEAD_LETTER_SUFFIX, REPLY_SUFFIX, SUMMARY_SUFFIX, TOTALS_SUFFIX};
 
 /// The state that belongs to one route ID.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -43,7 +43,13 @@ impl OwnedState {
                 .to_owned();
         }
         let mut advice = format!("add `id = {id:?}` to its route");
-        for suffix in [DEAD_LETTER_SUFFIX, REPLY_SUFFIX, RETURN_SUFFIX] {
+        for suffix in [
+            DEAD_LETTER_SUFFIX,
+            REPLY_SUFFIX,
+            SUMMARY_SUFFIX,
+            TOTALS_SUFFIX,
+            RETURN_SUFFIX,
+        ] {
             if let Some(origin) = id.strip_suffix(suffix) {
                 advice += &format!(" (or `id = {origin:?}` to the route that it was derived from)");
             }

@@ -33,10 +33,11 @@ use weida_engine::{
 use weida_net::RemovedRoutes;
 
 use super::rules::Neighbors;
+use super::summary::EndPeriods;
 use super::{RouteHandle, RouteShared};
 use crate::config::Config;
-use crate::plan::{REPLY_SUFFIX, RouteConfig};
-use crate::storage::{Persistence, QueueStore};
+use crate::plan::{REPLY_SUFFIX, RouteConfig, SUMMARY_SUFFIX, totals_id};
+use crate::storage::{Persistence, QueueStore, TotalsStore};
 use crate::telemetry::traces::Tracer;
 
 /// How long a removed route may take to spool the messages that it could not deliver.
@@ -149,8 +150,14 @@ impl RouteRegistry {
     pub(crate) fn draining(&self) -> Vec<Arc<RouteHandle>> {
         let removed = self.removed.lock();
         let routes = removed.iter().filter_map(Weak::upgrade);
+        // The engines do not know of the summaries that the open periods have yet to become.
+        let may_have_messages = |route: &RouteHandle| {
+            let config = route.config();
+            let has_summaries = config.summary.is_some() || config.summaries_of().is_some();
+            route.engine().unfinished() > 0 || has_summaries && !route.shared().is_stopped()
+        };
         routes
-            .filter(|route| route.ends().is_active() && route.engine().unfinished() > 0)
+            .filter(|route| route.ends().is_active() && may_have_messages(route))
             .collect()
     }
 
@@ -228,6 +235,12 @@ impl RouteRegistry {
             route.connect_own_ends(reply_route.map(|handle| &**handle));
             self.start_tasks(route, tasks);
         }
+        // A route of summaries is active by now, and takes those of an earlier process at once.
+        for route in table.all() {
+            let summary_route =
+                table.get(&RouteId::new(&format!("{}{SUMMARY_SUFFIX}", route.id())));
+            route.connect_summaries(summary_route.map(Arc::as_ref), self.open_totals(route));
+        }
 
         let mut draining = Vec::<DrainingRoute>::new();
         let mut tokens = HashMap::<RouteId, CancellationToken>::new();
@@ -244,6 +257,9 @@ impl RouteRegistry {
             let caller = old.config().replies_of().and_then(|id| before.get(id));
             let caller =
                 caller.map(|caller| (caller.engine().clone(), tokens.get(caller.id()).cloned()));
+            let readings = old.config().summaries_of().and_then(|id| before.get(id));
+            let readings =
+                readings.map(|readings| (Arc::clone(readings), tokens.get(readings.id()).cloned()));
             let successor = table.successor_of(old.config());
             let drained = CancellationToken::new();
             tokens.insert(old.id().clone(), drained.clone());
@@ -257,10 +273,17 @@ impl RouteRegistry {
                     }
                     None => {}
                 }
+                // So do the open periods for their summaries.
+                match readings {
+                    Some((_, Some(drained))) => drained.cancelled().await,
+                    Some((readings, None)) => end_periods(&readings, delivery_time).await,
+                    None => {}
+                }
                 if let Some(successor) = successor {
                     hand_over(&route, &successor).await;
                 }
                 drain_removed_route(&route, delivery_time).await;
+                end_periods(&route, delivery_time).await;
                 if route.ends().is_active() {
                     route.shared().set_stopped(true);
                     warn_orphan(&route, is_disabled);
@@ -274,6 +297,22 @@ impl RouteRegistry {
         }
         self.process.shared::<RemovedRoutes>().set(tokens);
         DrainingRoutes(draining)
+    }
+
+    /// Returns the stored totals of a route, if it has `report.every` and the store is on disk.
+    fn open_totals(&self, route: &RouteHandle) -> Option<TotalsStore> {
+        route.config().summary.as_ref()?;
+        let id = totals_id(route.id());
+        self.forget_orphan(&id);
+        TotalsStore::open(self.persistence.as_ref()?, &id)
+    }
+
+    /// Ends the access of commands to the spool `id`, which gets an owner that is no route.
+    fn forget_orphan(&self, id: &RouteId) {
+        if let Some(orphan) = self.known.lock().remove(id) {
+            orphan.route.set_stopped(false);
+            orphan.route.released.cancel();
+        }
     }
 
     /// Starts the tasks of a route's engine, unless they are running.
@@ -369,6 +408,12 @@ async fn drain_removed_route(route: &RouteHandle, delivery_time: Duration) {
         );
     }
     ends.close();
+}
+
+/// Sends the summaries of a route that gets no more readings, and stores those that are left.
+async fn end_periods(route: &RouteHandle, delivery_time: Duration) {
+    let _: Result<(), _> = timeout(delivery_time, route.end_periods(EndPeriods::Send)).await;
+    let _: Result<(), _> = timeout(SPOOL_TIMEOUT, route.end_periods(EndPeriods::Store)).await;
 }
 
 /// Waits until a draining route has spooled its messages, and its sources have no further batch.
@@ -517,10 +562,7 @@ impl RouteTable for ComponentRoutes {
 
     fn open_queue(&self, name: &RouteId) -> Option<Box<dyn QueueStorage>> {
         let persistence = self.registry.persistence.as_ref()?;
-        if let Some(orphan) = self.registry.known.lock().remove(name) {
-            orphan.route.set_stopped(false);
-            orphan.route.released.cancel();
-        }
+        self.registry.forget_orphan(name);
         Some(Box::new(QueueStore::open(persistence, name)))
     }
 }

@@ -6,15 +6,15 @@
 mod loops;
 mod neighbors;
 mod place;
+mod report;
 mod second_pass;
 
 use std::sync::Arc;
 
-use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use weida_engine::adapter::{Deletions, HeaderChanges, RouteStats, ValueKeys};
+use weida_engine::engine::ReportSettings;
 use weida_engine::message::cloud_events::Binding;
-use weida_engine::message::envelope::Sample;
 use weida_engine::message::fields::{
     DELETION, EXPIRY, EXPIRY_ORIGINS, REPLY_TO, REQUEST_FIELDS, canonical_name,
 };
@@ -23,14 +23,23 @@ use weida_engine::message::payload::compression;
 use weida_engine::message::reserved::{PEER_NAME_HEADER, QUERY_HEADER, remove_verified_names};
 use weida_engine::remedy::{CORRECT_EXPRESSION, CORRECT_TEMPLATE, SEND_JSON, SEND_UNCOMPRESSED};
 use weida_engine::{
-    DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, Resent,
-    ReservedNames, RetainPolicy, Route, RouteId, Template,
+    DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, RetainPolicy,
+    Route, RouteId, Template,
 };
-use weida_expr::{Changes, EvalProblem, Parts, Pipeline, Step, Verdict};
+use weida_expr::{Changes, EvalError, EvalProblem, Parts, Pipeline, Step, Verdict};
 
 use self::loops::{LoopGuard, remove_mark};
 pub(crate) use self::neighbors::Neighbors;
+pub(super) use self::report::exempt_from_report;
+use super::last_values::LastValues;
 use crate::plan::RouteConfig;
+
+/// Tells a new message from a stored one that is sent again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    First,
+    Replay,
+}
 
 /// The loop detection, expressions, limits and header changes of one route.
 #[derive(Debug)]
@@ -60,8 +69,9 @@ pub struct RouteRules {
     writes_path: bool,
     reads_path: bool,
     sends_requests: bool,
-    /// Whether the route has `report`.
-    reports: bool,
+    report: Option<ReportSettings>,
+    /// `None` unless `report.on_change` reads `last`.
+    last_values: Option<Arc<LastValues>>,
     /// Whether an expression reads `query`, so that a replay needs it too.
     reads_query: bool,
     /// Whether a route behind the destination's path reads `query`.
@@ -114,14 +124,18 @@ impl RouteRules {
             ordering_key: config.ordering_key.clone(),
             series: config.series.clone(),
             query_values: config.query_values.clone(),
-            pins_arrival: config.sink.payload_encoder.is_some() || config.is_to_peer(),
+            pins_arrival: config.sink.payload_encoder.is_some()
+                || config.is_to_peer()
+                || config.summary.is_some(),
             value_keys: config.sink.value_keys.clone(),
             binding: (config.from.as_ref()).and_then(|from| Binding::of(from.adapter.protocol)),
             deletions: (!config.carries_dead_letters()).then_some(config.sink.deletions),
             writes_path: config.sink.own_path.is_some(),
             reads_path: config.source.own_path.is_some(),
             sends_requests: config.route.is_request || config.request_spec.is_some(),
-            reports: config.settings.report.is_some(),
+            report: config.settings.report,
+            last_values: (pipeline.and_then(Pipeline::reads_last))
+                .map(|expression| Arc::new(LastValues::new(expression))),
             reads_query,
             forwards_query: neighbors.is_query_read(config),
             later_claim_readers: neighbors.claim_readers(config),
@@ -153,10 +167,10 @@ impl RouteRules {
         }
         if let Some(other) = self.taken_by(envelope) {
             let reason = format!("the route `{other}` takes the message");
-            self.set_excluded_sample(envelope);
+            self.set_excluded_sample(envelope, Pass::First);
             return Err((Outcome::Filtered, reason.into()));
         }
-        self.check_and_change(envelope, now, steps)
+        self.check_and_change(envelope, now, Pass::First, steps)
     }
 
     /// Applies `retain` behind a path, as the source of a direct route would.
@@ -190,7 +204,7 @@ impl RouteRules {
         }
         // The expressions replace all name values, which include this mark.
         let keeps_newer_value = envelope.keeps_newer_value();
-        self.check_and_change(envelope, now, None)?;
+        self.check_and_change(envelope, now, Pass::Replay, None)?;
         envelope.set_keeps_newer_value(keeps_newer_value);
         exempt_from_report(envelope);
         Ok(())
@@ -243,7 +257,8 @@ impl RouteRules {
         &self,
         envelope: &mut Envelope,
         now: Instant,
-        steps: Option<&mut Vec<Step>>,
+        pass: Pass,
+        mut steps: Option<&mut Vec<Step>>,
     ) -> Result<(), (Outcome, Reason)> {
         let is_final = envelope.original == Original::Unavailable;
         if self.deletions == Some(Deletions::Filtered) && envelope.is_deletion() {
@@ -262,9 +277,10 @@ impl RouteRules {
         }
         // Filter first, so that an excluded message cannot become a dead letter.
         let evaluated = match &self.pipeline {
-            Some(pipeline) if !is_final => match evaluate(pipeline, envelope, steps) {
+            Some(pipeline) if !is_final => match evaluate(pipeline, envelope, steps.as_deref_mut())
+            {
                 Err(filtered @ (Outcome::Filtered, _)) => {
-                    self.set_excluded_sample(envelope);
+                    self.set_excluded_sample(envelope, pass);
                     return Err(filtered);
                 }
                 evaluated => Some(evaluated),
@@ -311,9 +327,10 @@ impl RouteRules {
         }
         self.check_limits(envelope, now)?;
         self.loops.mark_place(&self.route, envelope);
-        if self.reports && has_topic && !is_final {
+        if self.report.is_some() && has_topic && !is_final {
             envelope.pin_arrival();
-            envelope.set_sample(self.sample(envelope, value.as_deref()));
+            let sample = self.sample(envelope, value, pass, steps)?;
+            envelope.set_sample(&sample);
         }
         // A replay compares the arrival times of values, which the spool would otherwise round.
         let value_keys = self.value_keys.as_deref();
@@ -321,71 +338,6 @@ impl RouteRules {
             envelope.pin_arrival();
         }
         Ok(())
-    }
-
-    /// Lets `report.on_change` see the value of a message that the route does not forward.
-    fn set_excluded_sample(&self, envelope: &mut Envelope) {
-        let pipeline = self.pipeline.as_deref();
-        let Some(mut changes) = pipeline.and_then(|pipeline| pipeline.evaluate_excluded(envelope))
-        else {
-            return;
-        };
-        let value = changes.reported_value.take();
-        // The names must be those of a forwarded message, which has the route's headers.
-        let mut forwarded = envelope.clone();
-        forwarded.name_values = std::mem::take(&mut changes.name_values);
-        if self.apply_changes(changes, &mut forwarded).is_ok() {
-            envelope.set_excluded_sample(self.sample(&forwarded, value.as_deref()));
-        }
-    }
-
-    fn sample(&self, envelope: &Envelope, value: Option<&[u8]>) -> Sample {
-        let topic = self.digest_names(envelope, &self.query_values);
-        // A message that may be lost does not stand in for one that may not.
-        let class = [u8::from(
-            envelope.is_best_effort() || envelope.is_kept_while_room(),
-        )];
-        Sample {
-            topic,
-            subject: self.digest_subject(envelope).unwrap_or(topic),
-            value: value.map(|value| digest(&[value, &class])),
-            // The destination may have lost the value.
-            is_forced: Resent::of(envelope).is_some(),
-            follows_change: false,
-        }
-    }
-
-    /// Hashes the names by which `report` tells messages apart.
-    fn digest_names(&self, envelope: &Envelope, query_values: &[Template]) -> u128 {
-        let name = self.route.destination_name(envelope, &ReservedNames::NONE);
-        let topic = envelope.topic.as_str();
-        let name = name.unwrap_or_default();
-        let site = envelope.peer_name().unwrap_or_default();
-        let key = envelope.ordering_key.as_deref().unwrap_or(site.as_bytes());
-        let render = |template| {
-            self.route
-                .render_text(template, envelope)
-                .unwrap_or_default()
-        };
-        let series = Vec::from_iter(self.series.iter().chain(query_values).map(render));
-        let mut names = vec![topic.as_bytes(), name.as_bytes(), key];
-        names.extend(series.iter().map(String::as_bytes));
-        digest(&names)
-    }
-
-    /// Hashes those names without the reported value, and without the query, whose values may be
-    /// readings that change with it. Returns `None` if the names have neither.
-    fn digest_subject(&self, envelope: &Envelope) -> Option<u128> {
-        let pipeline = self.pipeline.as_deref()?;
-        let Some(name_values) = pipeline.hide_reported_value(&envelope.name_values) else {
-            let has_query = !self.query_values.is_empty();
-            return has_query.then(|| self.digest_names(envelope, &[]));
-        };
-        let mut hidden = envelope.clone();
-        hidden.name_values = name_values;
-        // If the route has removed a header that the key reads, the key stays as it was built.
-        let _: Result<(), _> = self.set_ordering_key(&mut hidden);
-        Some(self.digest_names(&hidden, &[]))
     }
 
     /// Removes the loop mark of `route` from a message that it has stored.
@@ -549,37 +501,19 @@ fn evaluate<'a>(
             Err((Outcome::Dropped(DropCause::Internal), reason.into()))
         }
         Ok(Verdict::Filter(reason)) => Err((Outcome::Filtered, reason.into())),
-        Err(error) => {
-            let remedy = match error.problem {
-                EvalProblem::Payload { .. } if compression(&envelope.payload).is_some() => {
-                    SEND_UNCOMPRESSED
-                }
-                EvalProblem::Payload { format: "JSON", .. } if !is_json(&envelope.payload) => {
-                    SEND_JSON
-                }
-                _ => CORRECT_EXPRESSION,
-            };
-            let reason = Reason::from(error.to_string()).with_remedy(remedy);
-            Err((Outcome::Dropped(error.cause()), reason))
+        Err(error) => Err(failure(&error, envelope)),
+    }
+}
+
+/// Returns the outcome of a message on which an expression has failed.
+fn failure(error: &EvalError, envelope: &Envelope) -> (Outcome, Reason) {
+    let remedy = match error.problem {
+        EvalProblem::Payload { .. } if compression(&envelope.payload).is_some() => {
+            SEND_UNCOMPRESSED
         }
-    }
-}
-
-/// Lets a message pass the route's `report`, even if its value is unchanged.
-pub(super) fn exempt_from_report(envelope: &mut Envelope) {
-    if let Some(mut sample) = envelope.sample() {
-        sample.is_forced = true;
-        envelope.set_sample(sample);
-    }
-}
-
-/// Hashes `fields` so that no sender can cause a collision.
-fn digest(fields: &[&[u8]]) -> u128 {
-    let mut hash = Sha256::new();
-    for field in fields {
-        hash.update((field.len() as u64).to_be_bytes());
-        hash.update(field);
-    }
-    let hash = hash.finalize();
-    u128::from_be_bytes(std::array::from_fn(|index| hash[index]))
+        EvalProblem::Payload { format: "JSON", .. } if !is_json(&envelope.payload) => SEND_JSON,
+        _ => CORRECT_EXPRESSION,
+    };
+    let reason = Reason::from(error.to_string()).with_remedy(remedy);
+    (Outcome::Dropped(error.cause()), reason)
 }

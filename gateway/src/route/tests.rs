@@ -6,6 +6,7 @@ mod moves;
 mod replay;
 mod report;
 mod split;
+mod summary;
 mod values;
 
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use weida_engine::{
 };
 
 use super::{NewerValues, RouteHandle};
-use crate::config::{ConfigInput, load_text};
+use crate::config::{ConfigInput, RouteConfig, load_text};
 use crate::route::rules::Neighbors;
 use crate::storage::Persistence;
 use crate::storage::tests::{FaultyStore, list, load_with_small_index};
@@ -160,29 +161,37 @@ async fn open_persistence(disk: &FaultyStore) -> Persistence {
     load_with_small_index(disk.store()).await
 }
 
+/// Returns the routes that one `[[route]]` between two brokers stands for.
+fn route_configs(name: &str, filter: &str, keys: &str) -> Vec<RouteConfig> {
+    let text = format!(
+        r#"
+        gateway.data_dir = "data"
+        broker = [{{ name = "a", url = "test://a" }}, {{ name = "b", url = "test://b" }}]
+        [[route]]
+        name = "{name}"
+        from = {{ broker = "a", topic = "{filter}" }}
+        to.broker = "b"
+        {keys}
+        "#
+    );
+    let input = ConfigInput {
+        adapters: vec![AnyAdapter::new::<TestBroker>()],
+        ..ConfigInput::default()
+    };
+    load_text(&input, text).unwrap().0.routes
+}
+
+fn route_config(name: &str, filter: &str, keys: &str) -> RouteConfig {
+    route_configs(name, filter, keys).remove(0)
+}
+
 impl TestRoute {
     fn new(persistence: &Persistence, name: &str, keys: &str) -> Self {
         Self::with_filter(persistence, name, "*", keys)
     }
 
     fn with_filter(persistence: &Persistence, name: &str, filter: &str, keys: &str) -> Self {
-        let text = format!(
-            r#"
-            gateway.data_dir = "data"
-            broker = [{{ name = "a", url = "test://a" }}, {{ name = "b", url = "test://b" }}]
-            [[route]]
-            name = "{name}"
-            from = {{ broker = "a", topic = "{filter}" }}
-            to.broker = "b"
-            {keys}
-            "#
-        );
-        let input = ConfigInput {
-            adapters: vec![AnyAdapter::new::<TestBroker>()],
-            ..ConfigInput::default()
-        };
-        let loaded = load_text(&input, text);
-        let config = loaded.unwrap().0.routes.remove(0);
+        let config = route_config(name, filter, keys);
         let handle = RouteHandle::detached(config, GatewayId([1; 8]), Some(persistence));
         let mut task = JoinSet::new();
         let never = CancellationToken::new();

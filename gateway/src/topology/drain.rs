@@ -19,6 +19,7 @@ use weida_engine::{DropCause, TaskScope};
 
 use super::Topology;
 use crate::monitor::{GatewayState, Totals};
+use crate::route::summary::EndPeriods;
 use crate::route::{RouteHandle, writers_first};
 
 /// The time that is reserved for disconnecting clients and peers.
@@ -35,7 +36,8 @@ enum Stage {
     NotifyComponents,
     /// Timers, the sources of weida routes and the routes with no weida end stop reading.
     StopSources,
-    /// Routes to brokers, clients and other routes deliver their buffered messages.
+    /// Routes to brokers, clients and other routes deliver their buffered messages, and then the
+    /// summaries of their open periods.
     EmptyRoutesToComponents,
     /// Listeners and brokers stop reading.
     StopComponents,
@@ -140,12 +142,9 @@ impl RouteGroups {
             } else {
                 groups.others.push(Arc::clone(&route));
                 // Without a weida end, the source and the destination stop at the same time. That
-                // includes a route whose path leads to other routes. Routes of dead letters and
-                // replies stay open for the routes that feed them.
-                if (!config.is_to_peer() || config.sink.has_readers())
-                    && !config.carries_dead_letters()
-                    && config.replies_of().is_none()
-                {
+                // includes a route whose path leads to other routes. Routes of dead letters,
+                // replies and summaries stay open for the routes that feed them.
+                if (!config.is_to_peer() || config.sink.has_readers()) && !config.is_carrier() {
                     groups.non_weida.push(Arc::clone(&route));
                 }
             }
@@ -258,6 +257,7 @@ impl Shutdown {
                         route.engine().finished().await;
                     }
                     wait_for_routes(&routes.readers).await;
+                    end_periods(&routes.all, EndPeriods::Send).await;
                 })
                 .await;
             }
@@ -287,6 +287,7 @@ impl Shutdown {
                 let stored = join_all(routes.all.iter().map(|route| route.engine().stored()));
                 let deadline = deadline.max(Instant::now() + STORE_TIME);
                 wait_until(deadline, abort, stored).await;
+                wait_until(deadline, abort, end_periods(&routes.all, EndPeriods::Store)).await;
             }
             Stage::CloseRoutes => {
                 self.before_close = self.state.totals();
@@ -332,6 +333,10 @@ fn end_empty_listener_routes(routes: &[Arc<RouteHandle>]) {
 /// Waits for `work`, at most until `deadline` or `abort`.
 async fn wait_until(deadline: Instant, abort: &CancellationToken, work: impl Future) {
     abort.run_until_cancelled(timeout_at(deadline, work)).await;
+}
+
+async fn end_periods(routes: &[Arc<RouteHandle>], how: EndPeriods) {
+    join_all(routes.iter().map(|route| route.end_periods(how))).await;
 }
 
 /// Waits until the routes have finished their messages and reports.

@@ -16,6 +16,7 @@ mod paths;
 mod queues;
 mod reference;
 mod reference_pages;
+mod report;
 mod rules;
 mod sockets;
 mod terms;

@@ -20,6 +20,7 @@ mod probe;
 mod queues;
 mod refusals;
 mod renames;
+mod report;
 mod reserved;
 mod secrets;
 #[cfg(not(feature = "cluster"))]

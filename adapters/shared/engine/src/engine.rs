@@ -64,7 +64,7 @@ pub use self::source::{REMOVED_FILTER, SourceHandle};
 pub use self::spool_lock::SpoolLock;
 use self::state::{CoreLimits, Pause, RouteCore, SinkState, SourceId, SourceOptions};
 pub(crate) use self::state::{OutcomeClass, classify};
-pub use self::state::{Progress, Status};
+pub use self::state::{Progress, ReportedValues, Status};
 pub use self::store::{
     DeadLetter, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
     ValueTracker,
@@ -569,6 +569,23 @@ impl Engine {
     /// Activating a configuration opens it again.
     pub fn close(&self) {
         self.update(Shared::close);
+    }
+
+    /// Takes the values that a [closed](Self::close) route with `report` has delivered last. Returns
+    /// `None` if it has none, or is open.
+    #[must_use]
+    pub fn take_reported_values(&self) -> Option<ReportedValues> {
+        let mut shared = self.lock();
+        if !shared.core.controls.is_closed() {
+            return None;
+        }
+        shared.core.reports.take_values()
+    }
+
+    /// Continues with the [values](Self::take_reported_values) of an earlier process. Call this
+    /// before the first configuration is activated.
+    pub fn restore_reported_values(&self, values: ReportedValues) {
+        self.lock().core.reports.restore(values);
     }
 
     /// Returns the number of messages that are neither finished nor queued with a copy in the

@@ -88,7 +88,7 @@ function describeNode({ id, kind, label, protocol, state }) {
     };
   }
   if (kind === "route") return { id, name: label, protocol, text: "dead letters" };
-  if (kind === "replies" || kind === "timer") return { id, name: label, protocol, text: kind };
+  if (["replies", "summaries", "timer"].includes(kind)) return { id, name: label, protocol, text: kind };
   if (["connecting", "broken"].includes(state))
     return { id, name: label, protocol, text: "disconnected", isDown: true };
   if (store.status.alarms.some(({ code, subject }) => code === "component_down" && subject === label))

@@ -22,6 +22,7 @@ use crate::admin::problem::Problem;
 use crate::config::RouteConfig;
 use crate::route::destination::{Destination, NoOutput};
 use crate::route::rules::{Neighbors, RouteRules};
+use crate::route::summary;
 use crate::route::tap::MessageSample;
 
 /// Maximum payload size of a test message.
@@ -175,8 +176,10 @@ impl TestResult {
             .ordering_key
             .as_deref()
             .map(String::from_utf8_lossy);
-        let is_new =
-            config.transforms() || envelope.is_part || config.sink.payload_encoder.is_some();
+        let is_new = config.transforms()
+            || envelope.is_part
+            || config.sink.payload_encoder.is_some()
+            || config.summaries_of().is_some();
         let payload = is_new.then_some(&preview.payload);
         let text = payload.and_then(|payload| std::str::from_utf8(payload).ok());
         let payload_hex = match (payload, text) {
@@ -220,7 +223,8 @@ impl TestMessage {
             .pipeline
             .as_deref()
             .is_some_and(Pipeline::needs_payload)
-            || config.sink.payload_encoder.is_some();
+            || config.sink.payload_encoder.is_some()
+            || config.summary.is_some();
         let limit = if is_read { MAX_BODY } else { MAX_PAYLOAD };
         match (self.payload.take(), &self.payload_hex, self.payload_bytes) {
             (Some(text), None, 0) => Ok(text.into()),
@@ -278,8 +282,8 @@ impl TestMessage {
                 address: None,
             })
         });
-        // A test message has no loop-detection headers, so other routes matter only at a path.
-        let all = if config.sink.own_path.is_some() {
+        // A test message has no loop-detection headers, so other routes matter only if they get it.
+        let all = if config.sink.own_path.is_some() || config.summary.is_some() {
             all
         } else {
             &[]
@@ -337,6 +341,33 @@ impl DryRun<'_> {
         readers.map(test).collect()
     }
 
+    /// Returns what becomes of the summary of a period that has only this `reading`.
+    fn summary(
+        &self,
+        config: &RouteConfig,
+        reading: &Envelope,
+        paths: usize,
+    ) -> Result<TestResult, Problem> {
+        let summary = match summary::of_one_reading(config, reading) {
+            Ok(Some(summary)) => summary,
+            Ok(None) => {
+                let reason = "the message has no number to summarize";
+                return Ok(TestResult::stopped(config, &Outcome::Filtered, reason));
+            }
+            Err((outcome, reason)) => return Ok(TestResult::stopped(config, &outcome, &reason)),
+        };
+        let mut routes = self.all.iter();
+        match routes.find(|route| route.summaries_of() == Some(&config.route.id)) {
+            Some(route) => Ok(TestResult {
+                input: None,
+                ..self.route(route, summary, paths)?
+            }),
+            None => Err(Problem::malformed(
+                "the route of the summaries is not enabled",
+            )),
+        }
+    }
+
     /// Tests a route with a message that has passed this many `paths`.
     fn route(
         &self,
@@ -357,6 +388,7 @@ impl DryRun<'_> {
         let apply = |mut envelope: Envelope| -> Result<TestResult, Problem> {
             let mut steps = Vec::new();
             let mut result = match rules.apply_recorded(&mut envelope, self.now, Some(&mut steps)) {
+                Ok(()) if config.summary.is_some() => self.summary(config, &envelope, paths)?,
                 Ok(()) => TestResult::sent(config, &destination, &envelope, self.is_exact),
                 Err((outcome, reason)) => TestResult::stopped(config, &outcome, &reason),
             };
@@ -369,6 +401,7 @@ impl DryRun<'_> {
                     step.value = Some("\"***\"".to_owned());
                 }
             }
+            steps.append(&mut result.steps);
             Ok(TestResult { steps, ..result })
         };
         let mut steps = Vec::new();

@@ -20,8 +20,8 @@ use crate::monitor::GatewayState;
 pub(crate) struct Node {
     /// `listen:NAME`, `broker:NAME`, `weida:ADDRESS`.
     id: String,
-    /// `listener`, `broker`, `weida`, `timer`, `replies` for the replies that a route gets, or `route`
-    /// for its dead letters.
+    /// `listener`, `broker`, `weida`, `timer`, `replies` for the replies that a route gets,
+    /// `summaries` for those of its readings, or `route` for its dead letters.
     kind: String,
     label: String,
     /// Protocol of the node: the `id` of an entry in the topology's `protocols` list.
@@ -110,16 +110,22 @@ pub(in crate::admin) async fn topology(
             };
             node(kind, label, adapter.protocol, None)
         };
-        let to = node_at(&config.to, config.sink.address.as_deref());
-        let from = match (
-            &config.from,
-            config.dead_letter_origin(),
-            config.reply_origin(),
-        ) {
-            (Some(from), ..) => node_at(from, config.source.address.as_deref()),
-            (None, Some(origin), _) => node("route", origin, "weida", None),
-            (None, _, Some(origin)) => node("replies", origin, "weida", None),
-            (None, None, None) => node("timer", route.name().as_str(), "weida", None),
+        let from =
+            (config.from.as_ref()).map(|from| node_at(from, config.source.address.as_deref()));
+        let to = match config.summary {
+            Some(_) => node("summaries", route.name().as_str(), "weida", None),
+            None => node_at(&config.to, config.sink.address.as_deref()),
+        };
+        let from = if let Some(from) = from {
+            from
+        } else if let Some(origin) = config.dead_letter_origin() {
+            node("route", origin, "weida", None)
+        } else if let Some(origin) = config.reply_origin() {
+            node("replies", origin, "weida", None)
+        } else if let Some(origin) = config.summary_origin() {
+            node("summaries", origin, "weida", None)
+        } else {
+            node("timer", route.name().as_str(), "weida", None)
         };
         let rate = state.monitor().rate(route.id());
         let is_connected = |end| route.ends().state(end) == ConnectionState::Connected;

@@ -13,7 +13,7 @@ use crate::cli::screen::Screen;
 use crate::cli::status::{ENDS_TITLE, ends};
 use crate::config::{Config, StoreEngine, StoreSettings};
 use crate::monitor::{advice, approximate_size};
-use crate::plan::{OuterGuarantees, REPLY_SUFFIX, ReaderClass, RouteConfig};
+use crate::plan::{OuterGuarantees, REPLY_SUFFIX, ReaderClass, RouteConfig, SUMMARY_SUFFIX};
 use crate::storage::log::spool_capacity;
 
 /// Describes `routes`, which belong to `config`. Returns `None` if there are none.
@@ -90,10 +90,13 @@ fn through_path(
 }
 
 fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
-    let is_carrier = spec.replies_of().is_some() || spec.carries_dead_letters();
+    let is_carrier = spec.is_carrier();
     let settings = &spec.settings;
     if spec.route.is_request {
         return "requests fail after their timeout".to_owned();
+    }
+    if spec.summary.is_some() {
+        return "the route goes on summarizing".to_owned();
     }
     if spec.sink.handover.is_fan_out() {
         return "a subscriber that is away misses messages".to_owned();
@@ -219,9 +222,9 @@ fn delivery(config: &RouteConfig) -> Vec<String> {
             Some(reason) => format!("at-least-once after a message has arrived ({reason})"),
             None if is_spooled_when_late(spec) && !spec.route.is_request => format!(
                 "the source is acknowledged after {}, or after it is spooled",
-                ack_event(spec)
+                ack_event(config)
             ),
-            None => format!("the source is acknowledged after {}", ack_event(spec)),
+            None => format!("the source is acknowledged after {}", ack_event(config)),
         },
     }];
     // A temporary queue without a binding is a `Flow::Queue`, but the broker deletes it too.
@@ -242,6 +245,11 @@ fn delivery(config: &RouteConfig) -> Vec<String> {
             "replies continue on the route NAME{REPLY_SUFFIX}; a call can repeat after a failure"
         ));
     }
+    if config.summary.is_some() {
+        statements.push(format!(
+            "summaries continue on the route NAME{SUMMARY_SUFFIX}"
+        ));
+    }
     if config.waits_for_replies {
         let window = spec.settings.max_in_flight;
         statements.push(format!(
@@ -255,11 +263,12 @@ fn is_spooled_when_late(spec: &RouteSpec) -> bool {
     !spec.sink.has_readers() && spec.settings.spool.when == Spooling::WhenLate
 }
 
-fn ack_event(spec: &RouteSpec) -> &'static str {
+fn ack_event(spec: &RouteConfig) -> &'static str {
     match spec.route.ack_on {
         _ if spec.settings.spool.when == Spooling::Always => {
             "the message is in the gateway's spool"
         }
+        _ if spec.summary.is_some() => "totals that include the reading are synced",
         _ if spec.sink.has_readers() => "each reader has delivered or spooled the message",
         AckOn::Sent => "the message is sent",
         AckOn::Receipt => "the destination confirms the message",

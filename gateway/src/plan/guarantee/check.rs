@@ -162,30 +162,6 @@ impl RouteDraft {
         out.error("E057", self.section.value("dead_letter.to"), message, help);
     }
 
-    fn check_report(&self, out: &mut Diagnostics) {
-        let Some(report) = &self.options.report else {
-            return;
-        };
-        let waits_for_acks = !self.accepts_loss()
-            && (self.source.origin.acks.is_yes() || self.source.origin.flow.is_queue());
-        let (message, help) = match (&report.on_change, report.min_interval) {
-            _ if self.is_request => (
-                "`report` would leave requests without a reply",
-                "remove `report`",
-            ),
-            (None, None) => (
-                "`report` needs `on_change` or `min_interval`",
-                "write `report.on_change = 'payload'`, or `report.min_interval = \"10s\"`",
-            ),
-            (_, Some(_)) if waits_for_acks && !self.store_is_durable => (
-                "`report.min_interval` keeps the newest message on disk, and `store.engine` is `memory`",
-                "remove `engine` from `[store]`, or set `delivery = \"at-most-once\"`",
-            ),
-            _ => return,
-        };
-        out.error("E031", self.section.key("report"), message, help);
-    }
-
     fn check_memory_store(&self, out: &mut Diagnostics) {
         let level = self.ack_on();
         let from_store =

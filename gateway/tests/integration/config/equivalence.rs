@@ -121,6 +121,7 @@ const OTHER_KEYS: &[&str] = &[
     "headers.compute.key = 'headers.authorization'",
     "split = 'json.items'\ntransform = 'lookup.units[json.unit]'\nlookup.units = { a = 1 }",
     "report = { on_change = 'payload', min_interval = '1s' }",
+    "report.every = '1m'",
     "protobuf.descriptor_file = 'absent.pb'",
     "id = 'other'\nenabled = true\notherwise = true\nallow_cycle = true\nmax_hops = 2",
     "ordering = 'total'\ntimeout = '1m'\nattempt_timeout = '1s'\nretry.backoff_min = '1s'",

@@ -19,15 +19,15 @@ type Answer = (&'static str, u16, &'static str);
 
 /// A web server that records the path and body of each request.
 #[derive(Clone)]
-struct Server {
-    address: SocketAddr,
+pub(super) struct Server {
+    pub(super) address: SocketAddr,
     requests: Arc<Mutex<Vec<(String, String)>>>,
     /// Any other path gets an empty 200.
     answers: Arc<Mutex<Vec<Answer>>>,
 }
 
 impl Server {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let server = Self {
             address: listener.local_addr().unwrap(),
@@ -66,11 +66,11 @@ impl Server {
         write!(stream, "{head}\r\n\r\n{text}").ok()
     }
 
-    fn answer(&self, path: &'static str, status: u16, body: &'static str) {
+    pub(super) fn answer(&self, path: &'static str, status: u16, body: &'static str) {
         self.answers.lock().push((path, status, body));
     }
 
-    fn bodies(&self, path: &str) -> Vec<String> {
+    pub(super) fn bodies(&self, path: &str) -> Vec<String> {
         let requests = self.requests.lock().clone().into_iter();
         Vec::from_iter(
             requests
@@ -79,7 +79,7 @@ impl Server {
         )
     }
 
-    fn config(&self, routes: &str) -> String {
+    pub(super) fn config(&self, routes: &str) -> String {
         format!(
             "[[broker]]\nname = 'web'\nurl = 'http://{}'\n{routes}",
             self.address

@@ -377,10 +377,34 @@ pub struct DedupSettings {
 }
 
 /// The settings for reporting by exception.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ReportSettings {
     /// The least time between two messages of a topic. It may be zero.
     pub interval: Duration,
+    /// The time after a topic's last forwarded message from which an unchanged one passes.
+    pub max_interval: Option<Duration>,
+    /// The largest difference between two numbers that is no change. It is never NaN.
+    pub deadband: f64,
     /// The most topics that are remembered.
     pub max_topics: usize,
+    /// The most memory for those topics, in bytes.
+    pub max_bytes: usize,
+    /// Identifies the destination, and the form in which it gets values. A configuration with
+    /// another scope starts without any.
+    pub scope: u128,
+}
+
+impl Eq for ReportSettings {}
+
+impl Default for ReportSettings {
+    fn default() -> Self {
+        Self {
+            interval: Duration::ZERO,
+            max_interval: None,
+            deadband: 0.0,
+            max_topics: 100_000,
+            max_bytes: usize::MAX,
+            scope: 0,
+        }
+    }
 }

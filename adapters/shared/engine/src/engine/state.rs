@@ -125,6 +125,7 @@ use self::memory::Entries;
 use self::order::SendLists;
 use self::outage::Outage;
 use self::replies::PendingReplies;
+pub use self::report::ReportedValues;
 use self::report::Reports;
 use self::rows::StoreCalls;
 use self::sender::{Sender, key_of};
@@ -228,7 +229,7 @@ pub(crate) struct RouteCore {
 
     throttle: Throttle,
     dedup: Option<DedupCache>,
-    reports: Reports,
+    pub(crate) reports: Reports,
     clock: RouteClock,
     outage: Outage,
     next_tick: Option<Instant>,
@@ -455,9 +456,8 @@ impl RouteCore {
             settings.can_spool = false;
             settings.spool = SpoolPlan::TO_UNBLOCK;
         }
-        // The destination may be another one, which has no values yet.
         self.release_reports(None, now);
-        self.reports = Reports::default();
+        self.reports.configure(settings.report);
         self.planned_ordering = settings.ordering;
         // Messages from former writers of the path may still need the stricter ordering. `settle`
         // lowers it once the route is empty.

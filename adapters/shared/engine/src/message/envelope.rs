@@ -23,7 +23,7 @@ use weida_core::PeerIdentity;
 pub use self::claims::{Claims, ClaimsRow};
 pub use self::deletion::Deletions;
 pub use self::original::{Original, OriginalParts};
-pub use self::sample::Sample;
+pub use self::sample::{Sample, SampleValue};
 pub use self::session_row::SessionRow;
 pub use self::source::{SourceKind, SourceMode};
 use crate::message::headers::Headers;

@@ -7,7 +7,6 @@ use tokio::time::Instant;
 use super::entry::Awaits;
 use super::history::UnconfirmedAttempt;
 use super::replies::PendingReplies;
-use super::report::Reports;
 use super::ticks::OverdueTicks;
 use super::turns::Turns;
 use super::{Entry, Phase, RouteCore, Row, State};
@@ -541,7 +540,13 @@ impl RouteCore {
         self.keys.clear();
         self.ready = Turns::default();
         self.shares.set_over_quota(Vec::new());
-        self.reports = Reports::default();
+        if reopen {
+            // The spool may lose rows or get others before the route continues.
+            self.reports.clear();
+        } else {
+            let first_on_disk = (self.backlog.messages() > 0).then(|| self.spool.first_seq());
+            self.reports.keep_delivered(&self.entries, first_on_disk);
+        }
         self.send_lists.clear();
         self.dead_letters.clear();
         self.window.clear();

@@ -9,43 +9,75 @@
 //! ```
 //!
 //! A held message whose sender waits is written to the spool and then acknowledged, so that it
-//! neither blocks its source nor is lost. Nothing else is stored: forgetting a topic only causes an
-//! extra message.
+//! neither blocks its source nor is lost. The engine stores nothing else: forgetting a topic only
+//! causes an extra message.
 //!
 //! Intervals are measured between arrival times, so a backlog is thinned like live messages.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use tracing::warn;
 
 use super::buffer_shares::Amount;
 use super::memory::Entries;
 use super::{Entry, PendingMessage, Phase, RouteCore, State};
 use crate::engine::ack::AckAction;
+use crate::engine::settings::ReportSettings;
+use crate::message::envelope::{Envelope, SampleValue};
 use crate::message::outcome::Outcome;
 
+/// The memory of a topic without its numbers, in a table that is about two thirds full.
+const TOPIC_BYTES: usize = 320;
+/// The memory of a number, which the forwarded and the newest value each have.
+const NUMBER_BYTES: usize = 2 * size_of::<f64>();
+
+/// The values that a route's destination has, which a later process can continue with.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ReportedValues {
+    scope: u128,
+    topics: Vec<(u128, TopicValues)>,
+}
+
 #[derive(Debug, Default)]
-pub(super) struct Reports {
+pub(crate) struct Reports {
+    /// The [scope](ReportSettings::scope) of the values.
+    scope: u128,
     topics: HashMap<u128, TopicState>,
-    /// The keys of `topics`, oldest first.
-    by_age: VecDeque<u128>,
+    /// The keys of `topics`.
+    keys: Vec<u128>,
+    has_warned_of_limit: bool,
     /// The topic of each held entry, by the end of its wait and its index.
     held: BTreeMap<(Instant, usize), u128>,
     /// The size of the held entries. They do not count toward the buffer.
     held_bytes: usize,
+    /// The sum of the topics' `numbers`.
+    numbers: usize,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct TopicValues {
+    /// The value that the destination has or will get.
+    forwarded: Option<SampleValue>,
+    /// The arrival time of the message that had this value.
+    forwarded_at: Duration,
+    /// The topic and the value of this subject's newest admitted message, unless an excluded one
+    /// has had another value since.
+    newest: Option<(u128, SampleValue)>,
 }
 
 #[derive(Debug, Default)]
 struct TopicState {
     /// An entry with a lower number has been decided, and is only being read from the spool again.
     next_seq: u64,
-    /// The value that the destination has or will get.
-    value: Option<u128>,
-    /// The topic and the value of this subject's newest admitted message, unless an excluded one
-    /// has had another value since.
-    newest: Option<(u128, u128)>,
+    values: TopicValues,
+    /// The number of the entry that had the forwarded value, if this process has forwarded it.
+    forwarded_seq: Option<u64>,
+    /// The most numbers that one of the topic's values has had.
+    numbers: usize,
     /// The arrival time from which the next message may pass.
     due: Duration,
     held: Option<(Instant, usize)>,
@@ -53,7 +85,129 @@ struct TopicState {
     forwarded: Vec<(u64, usize)>,
 }
 
+impl TopicState {
+    /// Returns whether the destination needs no message with this value.
+    fn has(
+        &self,
+        value: Option<&SampleValue>,
+        arrival: Duration,
+        settings: &ReportSettings,
+    ) -> bool {
+        // A clock that is set back must not silence the topic until it has caught up.
+        let silence = arrival.abs_diff(self.values.forwarded_at);
+        let is_near = |(new, old): (&SampleValue, _)| new.is_near(old, settings.deadband);
+        value
+            .zip(self.values.forwarded.as_ref())
+            .is_some_and(is_near)
+            && settings.max_interval.is_none_or(|limit| silence < limit)
+    }
+
+    fn forward(&mut self, value: Option<SampleValue>, seq: u64, arrival: Duration) {
+        self.values.forwarded = value;
+        self.values.forwarded_at = arrival;
+        self.forwarded_seq = Some(seq);
+    }
+}
+
 impl Reports {
+    /// Forgets all topics, unless the destination still has their values. No entry may be held.
+    pub(super) fn configure(&mut self, settings: Option<ReportSettings>) {
+        if settings.is_none_or(|settings| settings.scope != self.scope) {
+            self.scope = settings.map_or(0, |settings| settings.scope);
+            self.clear();
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self {
+            scope: self.scope,
+            ..Self::default()
+        };
+    }
+
+    /// Keeps only the values that have reached the destination, for a route that closes. The
+    /// messages in the spool are compared again when they are read.
+    pub(super) fn keep_delivered(&mut self, entries: &Entries, first_on_disk: Option<u64>) {
+        for (_, entry) in entries.iter() {
+            self.forget_value(entry);
+        }
+        self.held.clear();
+        self.held_bytes = 0;
+        for state in self.topics.values_mut() {
+            let mut values = std::mem::take(&mut state.values);
+            let seqs = state.forwarded_seq.zip(first_on_disk);
+            if seqs.is_some_and(|(seq, first)| seq >= first) {
+                values.forwarded = None;
+            }
+            *state = TopicState {
+                values,
+                numbers: state.numbers,
+                ..TopicState::default()
+            };
+        }
+    }
+
+    /// See [`Engine::take_reported_values`](crate::Engine::take_reported_values).
+    pub(crate) fn take_values(&mut self) -> Option<ReportedValues> {
+        let mut topics = Vec::new();
+        for topic in &self.keys {
+            if let Some(TopicState { values, .. }) = self.topics.remove(topic)
+                && (values.forwarded.is_some() || values.newest.is_some())
+            {
+                topics.push((*topic, values));
+            }
+        }
+        self.clear();
+        let scope = self.scope;
+        (!topics.is_empty()).then_some(ReportedValues { scope, topics })
+    }
+
+    /// See [`Engine::restore_reported_values`](crate::Engine::restore_reported_values).
+    pub(crate) fn restore(&mut self, saved: ReportedValues) {
+        self.scope = saved.scope;
+        for (topic, values) in saved.topics {
+            let newest = values.newest.as_ref().map(|(_, value)| value);
+            self.reserve(topic, newest);
+            self.reserve(topic, values.forwarded.as_ref());
+            self.topics.entry(topic).or_default().values = values;
+        }
+    }
+
+    /// Adds a topic if it is new, and charges it for the numbers of `value`.
+    fn reserve(&mut self, topic: u128, value: Option<&SampleValue>) {
+        let state = self.topics.entry(topic).or_insert_with(|| {
+            self.keys.push(topic);
+            TopicState::default()
+        });
+        let numbers = value.map_or(0, |value| value.numbers.len());
+        let added = numbers.saturating_sub(state.numbers);
+        state.numbers += added;
+        self.numbers += added;
+    }
+
+    /// Returns a topic besides `needed` while there are too many. The caller must
+    /// [`remove`](Self::remove) it.
+    ///
+    /// The choice is as random as the digest `needed`. If devices report in turn, the oldest topic
+    /// is the next one to be needed, so that one topic too many would make the route forget all.
+    fn pop_excess(&mut self, needed: u128, settings: &ReportSettings) -> Option<u128> {
+        let bytes = self.topics.len() * TOPIC_BYTES + self.numbers * NUMBER_BYTES;
+        if self.topics.len() <= settings.max_topics && bytes <= settings.max_bytes {
+            return None;
+        }
+        let count = self.keys.len();
+        let first = needed.checked_rem(count as u128)? as usize;
+        let mut positions = [first, (first + 1) % count].into_iter();
+        let position = positions.find(|position| self.keys[*position] != needed)?;
+        Some(self.keys.swap_remove(position))
+    }
+
+    fn remove(&mut self, topic: u128) {
+        if let Some(state) = self.topics.remove(&topic) {
+            self.numbers -= state.numbers;
+        }
+    }
+
     pub(super) fn held_amount(&self) -> Amount {
         Amount {
             messages: self.held.len(),
@@ -80,9 +234,15 @@ impl Reports {
             && let Some(sample) = entry.envelope.sample()
             && let Some(state) = self.topics.get_mut(&sample.topic)
         {
-            state.value = None;
+            state.values.forwarded = None;
         }
     }
+}
+
+/// Returns the arrival time of a message with a sample, since the Unix epoch.
+fn arrival_of(envelope: &Envelope) -> Duration {
+    let nanos = envelope.arrival.map_or(0, |nanos| nanos.get());
+    Duration::from_millis(nanos / 1_000_000)
 }
 
 impl Entry {
@@ -102,19 +262,21 @@ impl RouteCore {
         };
         if let Some(excluded) = message.envelope.excluded_sample() {
             if let Some(state) = self.reports.topics.get_mut(&excluded.subject)
-                && state.newest.map(|(_, value)| value) != excluded.value
+                && let Some((_, newest)) = &state.values.newest
+                && !(excluded.value).is_some_and(|value| value.is_near(newest, settings.deadband))
             {
-                state.newest = None;
+                state.values.newest = None;
             }
         } else if let Some(mut sample) = message.envelope.sample()
-            && let Some(value) = sample.value
+            && sample.value.is_some()
         {
-            let state = self.topic_state(sample.subject, settings.max_topics, now);
-            let previous = state.newest.replace((sample.topic, value));
-            if previous.is_none_or(|(topic, _)| topic != sample.topic) {
+            let state = self.topic_state(sample.subject, sample.value.as_ref(), &settings, now);
+            let previous = state.values.newest.as_ref();
+            if previous.is_none_or(|(topic, _)| *topic != sample.topic) {
                 sample.follows_change = true;
-                Arc::make_mut(&mut message.envelope).set_sample(sample);
+                Arc::make_mut(&mut message.envelope).set_sample(&sample);
             }
+            state.values.newest = sample.value.map(|value| (sample.topic, value));
         }
     }
 
@@ -127,20 +289,19 @@ impl RouteCore {
         let Some(sample) = entry.envelope.sample() else {
             // It may overwrite the value of any topic.
             self.release_reports(None, now);
-            self.reports = Reports::default();
+            self.reports.clear();
             return self.enqueue(index, now);
         };
         let seq = entry.seq;
         let topic = sample.topic;
-        let arrival = entry.envelope.arrival.map_or(0, |nanos| nanos.get());
-        let arrival = Duration::from_millis(arrival / 1_000_000);
+        let arrival = arrival_of(&entry.envelope);
         // Earlier messages of the topic may be on disk, with values that are unknown here.
         let skipped = self.spool.skipped(entry.key).front();
         let is_only_topic = entry.has_passed_backlog && entry.envelope.ordering_key.is_none();
         let is_early = (self.spool.is_ahead(seq) && !is_only_topic)
             || skipped.is_some_and(|first| *first < seq);
 
-        let state = self.topic_state(topic, settings.max_topics, now);
+        let state = self.topic_state(topic, sample.value.as_ref(), &settings, now);
         if seq < state.next_seq {
             return self.enqueue(index, now);
         }
@@ -157,9 +318,9 @@ impl RouteCore {
         }
         let state = self.reports.topics.entry(topic).or_default();
         if sample.follows_change {
-            state.value = None;
+            state.values.forwarded = None;
         }
-        let is_unchanged = sample.value.is_some() && sample.value == state.value;
+        let is_unchanged = state.has(sample.value.as_ref(), arrival, &settings);
         let wait = state.due.saturating_sub(arrival).min(settings.interval);
         if is_unchanged && !is_forced && state.held.is_none() {
             self.suppress(index, now);
@@ -167,7 +328,8 @@ impl RouteCore {
             state.due = arrival + wait;
             self.hold(topic, index, now + wait, now);
         } else {
-            state.value = if is_early { None } else { sample.value };
+            let value = if is_early { None } else { sample.value };
+            state.forward(value, seq, arrival);
             if !sample.is_forced {
                 state.due = arrival + settings.interval;
             }
@@ -182,15 +344,22 @@ impl RouteCore {
         }
     }
 
-    fn topic_state(&mut self, topic: u128, max_topics: usize, now: Instant) -> &mut TopicState {
-        if !self.reports.topics.contains_key(&topic) {
-            if self.reports.topics.len() >= max_topics
-                && let Some(oldest) = self.reports.by_age.pop_front()
-            {
-                self.release_held(oldest, now);
-                self.reports.topics.remove(&oldest);
+    /// Returns the state of a topic, and forgets others to make room for it and its `value`.
+    fn topic_state(
+        &mut self,
+        topic: u128,
+        value: Option<&SampleValue>,
+        settings: &ReportSettings,
+        now: Instant,
+    ) -> &mut TopicState {
+        self.reports.reserve(topic, value);
+        while let Some(excess) = self.reports.pop_excess(topic, settings) {
+            if !std::mem::replace(&mut self.reports.has_warned_of_limit, true) {
+                warn!(code = "RTE033", route = %self.name, topics = self.reports.keys.len(),
+                    "too many topics to remember, forwarding some unchanged messages");
             }
-            self.reports.by_age.push_back(topic);
+            self.release_held(excess, now);
+            self.reports.remove(excess);
         }
         self.reports.topics.entry(topic).or_default()
     }
@@ -245,15 +414,14 @@ impl RouteCore {
         let state = self.reports.topics.entry(topic).or_default();
         let entry = &mut self.entries[index];
         let value = entry.envelope.sample().and_then(|sample| sample.value);
+        let arrival = arrival_of(&entry.envelope);
+        let settings = self.settings.report.unwrap_or_default();
         // The value has changed back during the interval.
-        if value.is_some() && value == state.value {
+        if state.has(value.as_ref(), arrival, &settings) {
             return self.suppress(index, now);
         }
-        state.value = value;
-        state.due += self
-            .settings
-            .report
-            .map_or(Duration::ZERO, |settings| settings.interval);
+        state.forward(value, entry.seq, arrival);
+        state.due += settings.interval;
         // The route's `timeout` starts now.
         entry.clock = self.clock.elapsed;
         entry.admitted_at = now;

@@ -1,13 +1,14 @@
 //! Tests of report by exception that need a special destination or store.
 
 use super::*;
-use crate::message::envelope::Sample;
+use crate::message::envelope::{Sample, SampleValue};
 
 fn reporting(interval: Duration, edit: impl FnOnce(&mut RouteSettings)) -> Route {
     Route::new(|settings| {
         settings.report = Some(ReportSettings {
             interval,
             max_topics: 10,
+            ..ReportSettings::default()
         });
         edit(settings);
     })
@@ -16,10 +17,13 @@ fn reporting(interval: Duration, edit: impl FnOnce(&mut RouteSettings)) -> Route
 fn sample(number: u8, value: u128) -> Envelope {
     let mut envelope = message("t", number);
     envelope.pin_arrival();
-    envelope.set_sample(Sample {
+    envelope.set_sample(&Sample {
         topic: 1,
         subject: 1,
-        value: Some(value),
+        value: Some(SampleValue {
+            digest: value,
+            numbers: Box::default(),
+        }),
         is_forced: false,
         follows_change: false,
     });

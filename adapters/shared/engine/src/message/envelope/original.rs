@@ -6,7 +6,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Envelope;
-use crate::message::headers::Headers;
+use crate::message::headers::{Headers, HeadersError};
+
+/// The entry of [`Envelope::name_values`] that marks them as a part of the original.
+const INHERITED_ENTRY: &str = "@inherited";
 
 /// The form of a message before its route changed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,8 +92,21 @@ impl Envelope {
                 self.ordering_key = parts.ordering_key;
             }
         }
-        (self.original, self.name_values) = Default::default();
+        self.original = Original::Unchanged;
+        if self.name_values.get(INHERITED_ENTRY).is_none() {
+            self.name_values = Headers::new();
+        }
         self
+    }
+
+    /// Takes the name values of the message that this one is derived from. Its dead letter keeps
+    /// them, because they cannot be computed again.
+    pub fn inherit_name_values(&mut self, origin: &Self) {
+        self.name_values = origin.name_values.clone();
+        if !self.name_values.is_empty() {
+            // At the size limit, a replay has to compute the values from this message.
+            let _: Result<(), HeadersError> = self.name_values.push(INHERITED_ENTRY, "");
+        }
     }
 
     /// Returns the headers with which the message arrived at its route.
