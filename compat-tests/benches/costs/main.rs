@@ -11,10 +11,14 @@ mod client;
 #[expect(dead_code, reason = "shared with other benchmarks")]
 #[path = "../shared/harness.rs"]
 mod harness;
+#[expect(dead_code, reason = "shared with other benchmarks")]
+#[path = "../shared/mosquitto.rs"]
+mod mosquitto;
 
 mod commands;
 mod messages;
 mod plan;
+mod readings;
 
 use harness::{BenchResult, Options};
 

@@ -13,7 +13,7 @@ use crate::client::{self, ArrivalCounter};
 use crate::harness::BenchResult;
 
 /// The time for all messages of a run.
-const LIMIT: Duration = Duration::from_secs(300);
+pub(crate) const LIMIT: Duration = Duration::from_secs(300);
 /// Maximum number of unacknowledged publishes.
 const WINDOW: u64 = 500;
 const PUBLISH: u8 = 3;
@@ -92,7 +92,7 @@ async fn measure(
     Ok(micros_each(cpu, count))
 }
 
-fn micros_each(cpu: Duration, count: u64) -> f64 {
+pub(crate) fn micros_each(cpu: Duration, count: u64) -> f64 {
     cpu.as_secs_f64() * 1e6 / count as f64
 }
 
