@@ -59,7 +59,7 @@ pub use self::openapi::description;
 pub(crate) use self::handlers::{
     bans::Disconnected,
     brokers::BrokerInfo,
-    dead_letter::{DeadLetterView, Replayed},
+    dead_letter::{DeadLetterView, Done, Replayed},
     dry_run::{TestMessage, TestResult},
     listeners::BoundView,
     paths::PathView,

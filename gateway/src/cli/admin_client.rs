@@ -182,11 +182,6 @@ impl AdminClient {
         }
     }
 
-    /// Returns the JSON response to a request.
-    pub(super) fn json(&self, method: Method<'_>, path: &str) -> Result<Value, Exit> {
-        self.call(method, path)
-    }
-
     /// Returns the response to a request, as one of the API's types. Only a command that prints the
     /// response unchanged reads it as a [`Value`].
     pub(super) fn call<T: DeserializeOwned>(
@@ -285,11 +280,6 @@ impl AdminClient {
                 None => return Ok(()),
             }
         }
-    }
-
-    /// Returns the JSON at `path`, or null if the request fails.
-    pub(super) fn peek(&self, path: &str) -> Value {
-        self.try_get(path).unwrap_or_default()
     }
 
     /// Returns the resource at `path`, or `None` if the request fails. It prints nothing.

@@ -14,7 +14,7 @@ use super::admin_client::AdminClient;
 use super::http::Method;
 use super::screen::{BOLD, Screen, clock_time, merge_names};
 use super::{Exit, terminal};
-use crate::admin::{DeadLetterView, Replayed};
+use crate::admin::{DeadLetterView, Done, Replayed, RouteView};
 
 /// How often a long command reports its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -63,7 +63,7 @@ pub(super) fn run(client: &AdminClient, command: &Command) -> Result<Exit, Exit>
         Command::List { name, json } => list_all(client, name, *json),
         Command::Show { id } => {
             let path = format!("/api/v1/deadletters/{}", percent_encode(id));
-            let dead_letter = client.json(Method::Get, &format!("{path}?payload=1"))?;
+            let dead_letter: Value = client.call(Method::Get, &format!("{path}?payload=1"))?;
             Ok(terminal::out(format!("{dead_letter:#}")))
         }
         Command::Replay { name, id, force } => {
@@ -98,7 +98,8 @@ fn action_path(name: &str, id: Option<&str>, action: &str) -> Result<String, Exi
 /// Returns the number of a route's dead letters.
 fn count(client: &AdminClient, name: &str) -> Option<u64> {
     let route = percent_encode(name);
-    client.peek(&format!("/api/v1/routes/{route}"))["dead_letters"].as_u64()
+    let route: RouteView = client.try_get(&format!("/api/v1/routes/{route}"))?;
+    Some(route.dead_letters as u64)
 }
 
 fn replay(client: &AdminClient, name: &str, path: &str) -> Result<Exit, Exit> {
@@ -133,7 +134,7 @@ pub(super) fn discard(
     path: &str,
     left: impl Fn() -> Option<u64> + Send,
 ) -> Result<Exit, Exit> {
-    let result = thread::scope(|scope| {
+    let done: Done = thread::scope(|scope| {
         let (_running, ended) = mpsc::channel::<()>();
         scope.spawn(move || {
             while ended.recv_timeout(PROGRESS_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -142,9 +143,9 @@ pub(super) fn discard(
                 }
             }
         });
-        client.json(Method::Discard, path)
+        client.call(Method::Discard, path)
     })?;
-    Ok(terminal::out(summary(&result)))
+    Ok(terminal::out(summary(&done)))
 }
 
 /// Reports how many dead letters are `left`, for as long as that number falls.
@@ -177,8 +178,8 @@ fn full_id(route: &str, id: &str) -> Result<String, Exit> {
 }
 
 /// Formats the response to a discard request.
-pub(super) fn summary(response: &Value) -> String {
-    let messages = response["messages"].as_u64().unwrap_or_default();
+pub(super) fn summary(done: &Done) -> String {
+    let messages = done.messages;
     let plural = if messages == 1 { "" } else { "s" };
     format!("{messages} message{plural} discarded")
 }

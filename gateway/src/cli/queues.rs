@@ -9,6 +9,7 @@ use super::admin_client::{AdminArgs, AdminClient, escape_optional};
 use super::http::Method;
 use super::screen::short_duration;
 use super::{Exit, GlobalArgs, dead_letter, terminal};
+use crate::admin::Done;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -80,8 +81,8 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
     };
     let path = target.resolve(&client)?;
     let target = format!("/api/v1/queues:{action}?path={}", percent_encode(&path));
-    let result = client.call(Method::Post(""), &target)?;
-    Ok(terminal::out(dead_letter::summary(&result)))
+    let done: Done = client.call(Method::Post(""), &target)?;
+    Ok(terminal::out(dead_letter::summary(&done)))
 }
 
 fn list(client: &AdminClient, as_json: bool) -> Result<Exit, Exit> {

@@ -10,7 +10,7 @@ use weida_net::percent_encode;
 use super::admin_client::{AdminArgs, AdminClient};
 use super::http::Method;
 use super::{Exit, GlobalArgs, dead_letter, terminal};
-use crate::admin::Page;
+use crate::admin::{Done, Page};
 use crate::route::OwnedState;
 
 #[derive(Debug, Args)]
@@ -79,7 +79,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Ex
         Command::Export(selection) => export(&client, selection),
         Command::Move { name, to } => {
             let path = format!("{}:move?to={}", spool_path(name), percent_encode(to));
-            let messages = &client.json(Method::Post(""), &path)?["messages"];
+            let Done { messages } = client.call(Method::Post(""), &path)?;
             Ok(terminal::out(format!(
                 "moving {messages} messages to {to}; `{}` shows what is left",
                 crate::hints::command("spool list")

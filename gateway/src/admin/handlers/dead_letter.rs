@@ -190,10 +190,10 @@ pub(crate) struct Replayed {
 }
 
 /// Result of a discard request.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Done {
     /// Number of messages affected.
-    pub(super) messages: usize,
+    pub(crate) messages: usize,
 }
 
 pub(super) fn store_error(error: &StoreError) -> Problem {
