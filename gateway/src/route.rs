@@ -436,7 +436,8 @@ impl RouteHandle {
             storage.configure(StorageSettings {
                 name: self.name().to_string(),
                 bounds: config.dead_letter_bounds,
-                forward: dead_letter_route.map(|route| route.ends.clone()),
+                forward: dead_letter_route.map(|route| Arc::new(route.ends.clone())),
+                forward_storage: dead_letter_route.and_then(|route| route.shared.storage.clone()),
             });
         }
     }

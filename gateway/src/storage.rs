@@ -14,7 +14,7 @@ mod renumber;
 mod route_storage;
 mod route_store;
 mod row;
-pub(crate) mod shares;
+mod shares;
 mod spool;
 mod startup;
 mod totals;

@@ -145,6 +145,8 @@ pub(crate) struct QueueLimits {
     pub(crate) is_size_limited: bool,
     pub(crate) full: QueueFull,
     pub(crate) qos0_offline: bool,
+    /// Whether the session of an offline client satisfies a message that waits for a subscriber.
+    pub(crate) counts_while_offline: bool,
     pub(crate) cache: usize,
     pub(crate) write_buffer_bytes: usize,
 }
@@ -162,6 +164,7 @@ impl QueueLimits {
             is_size_limited: mqtt.queue_bytes.is_some(),
             full: mqtt.queue_full,
             qos0_offline: mqtt.queue_qos0,
+            counts_while_offline: true,
             cache: fixed.queue_cache,
             write_buffer_bytes: mqtt.write_buffer.get(),
         }

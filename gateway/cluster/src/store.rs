@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use weida_engine::store::{
-    Batch, CommitToken, KeyRange, RangeSummary, StoreSpace, StoreStats, UndecodableRows,
+    Batch, Claims, CommitToken, KeyRange, RangeSummary, StoreSpace, StoreStats, UndecodableRows,
 };
 use weida_engine::{BoxFuture, Store, StoreError};
 
@@ -76,6 +76,10 @@ impl Store for ReplicatedStore {
 
     fn space(&self) -> Option<StoreSpace> {
         self.copy().ok()?.space()
+    }
+
+    fn claims(&self) -> Option<Arc<Claims>> {
+        self.copy().ok()?.claims()
     }
 
     fn undecodable_rows(&self) -> Option<Arc<UndecodableRows>> {

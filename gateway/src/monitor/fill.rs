@@ -10,11 +10,11 @@ use utoipa::ToSchema;
 use weida_engine::adapter::{QueueInfo, QueueKind};
 use weida_engine::config::{GIB, KIB, MIB};
 use weida_engine::store::StoreSpace;
+use weida_engine::store::shares::MARGIN_PERCENT;
 
 use super::GatewayState;
 use super::alarms::{Alarm, AlarmCode, alarm};
 use super::store_full::remedy;
-use crate::storage::shares::HEADROOM_PERCENT;
 use crate::storage::{RouteStorage, StoreLimit};
 
 /// The fill ratio that raises an alarm.
@@ -114,7 +114,7 @@ impl FillLevel {
     /// Returns the fill ratio at which a backlog stops growing.
     fn full_at(&self) -> f64 {
         if self.kind == "store" {
-            ratio(100 - HEADROOM_PERCENT, 100)
+            ratio(100 - MARGIN_PERCENT, 100)
         } else {
             1.0
         }

@@ -2,17 +2,17 @@
 
 use weida_engine::adapter::RoleKind;
 use weida_engine::store::StoreSpace;
+use weida_engine::store::shares::MARGIN_PERCENT;
 
 use super::GatewayState;
 use super::alarms::{Alarm, AlarmCode, alarm};
 use crate::config::RouteConfig;
-use crate::storage::shares::HEADROOM_PERCENT;
 use crate::storage::{RouteStorage, StoreLimit};
 
 /// The most other routes that an alarm names.
 const MAX_NAMED: usize = 10;
-/// A backlog stops just short of the headroom.
-const FULL_PERCENT: u64 = 99 - HEADROOM_PERCENT;
+/// A backlog stops just short of the margin.
+const FULL_PERCENT: u64 = 99 - MARGIN_PERCENT;
 
 impl GatewayState {
     /// `has_refused` is whether the store has recently refused a write for lack of room.

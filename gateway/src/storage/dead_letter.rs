@@ -1,5 +1,6 @@
 //! The dead-letter queue of a route.
 
+mod carried;
 mod expendable;
 mod index;
 mod selection;
@@ -12,9 +13,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weida_engine::engine::{DeadLetter, StoreUnavailable};
+use weida_engine::StoreError;
+use weida_engine::engine::{DeadLetter, RouteEnds, StoreUnavailable};
 use weida_engine::store::{Batch, StoreClock};
-use weida_engine::{Counters, StoreError};
 
 use self::index::ROW_OVERHEAD_BYTES;
 pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage, IndexLimits};
@@ -30,10 +31,6 @@ use weida_engine::adapter::DeadLetterOverflow;
 const DELETE_BATCH_ROWS: usize = 1024;
 /// The most bytes in one scan.
 const PAGE_BYTES: usize = 1 << 20;
-/// By default, the dead letters of all routes may take half of the store. Those of one route may take
-/// a sixteenth of it, up to the default `max_bytes`, whatever the others have.
-const ROOM_DIVISOR: u64 = 2;
-const MIN_ROOM_DIVISOR: u64 = 16;
 
 /// Dead letters with their numbers, oldest first.
 type DeadLetterPage = Vec<(u64, DeadLetterRow<'static>)>;
@@ -52,6 +49,10 @@ pub struct DeadLetterQueue {
     index: Mutex<DeadLetterIndex>,
     /// `None` for a store in memory.
     room: Option<Arc<SharedRoom>>,
+    /// The route that carries the dead letters to `dead_letter.to`.
+    carrier: Mutex<Weak<RouteEnds>>,
+    /// Held while dead letters are evicted from that route's spool.
+    evicting_carried: tokio::sync::Mutex<()>,
     /// The numbers whose rows are being written. Indexing the tail must not pass them.
     writing: Mutex<BTreeSet<u64>>,
     /// Held while the tail is indexed, and while busy numbers are forgotten.
@@ -95,6 +96,8 @@ impl DeadLetterQueue {
             store,
             index: Mutex::new(recovered),
             room,
+            carrier: Mutex::default(),
+            evicting_carried: tokio::sync::Mutex::default(),
             writing: Mutex::default(),
             refilling: tokio::sync::Mutex::default(),
             values: Arc::new(values),
@@ -120,25 +123,31 @@ impl DeadLetterQueue {
         (messages - index.uncounted(), bytes)
     }
 
+    fn queues_of_store(&self) -> Vec<Arc<Self>> {
+        let Some(room) = &self.room else {
+            return Vec::new();
+        };
+        room.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
     /// Replaces the default limits by the room that the store has for this queue now.
     fn bounds_by_room(&self, mut bounds: DeadLetterBounds) -> DeadLetterBounds {
-        let (Some(room), Some(capacity)) = (&self.room, self.store.capacity()) else {
+        let (Some(_), Some(space)) = (&self.room, self.store.space()) else {
             return bounds;
         };
         if bounds.has_default_messages {
             bounds.max_messages = usize::MAX;
         }
         if bounds.has_default_bytes {
-            let overhead = |messages: usize| messages as u64 * ROW_OVERHEAD_BYTES;
-            let mut others = 0;
-            for queue in room.lock().iter().filter_map(Weak::upgrade) {
+            let mut others = self.carried_bytes(false);
+            for queue in self.queues_of_store() {
                 if !std::ptr::eq(&*queue, self) {
-                    let (messages, bytes) = queue.index.lock().size_of(false);
-                    others += bytes + overhead(messages);
+                    others += stored_bytes(queue.index.lock().size_of(false));
                 }
             }
-            let least = bounds.max_bytes.min(capacity / MIN_ROOM_DIVISOR);
-            let room = (capacity / ROOM_DIVISOR).saturating_sub(others).max(least);
+            let least = bounds.max_bytes.min(space.margin());
+            let room = space.limit_for_dead_letters().saturating_sub(others);
+            let room = room.max(least);
             let (messages, bytes) = self.index.lock().size_of(false);
             // The size of the rows counts, but `max_bytes` is compared with their payloads.
             let row_bytes = bytes / messages.max(1) as u64 + ROW_OVERHEAD_BYTES;
@@ -149,50 +158,22 @@ impl DeadLetterQueue {
         bounds
     }
 
-    /// Returns `None` while the route that carries the dead letters to `dead_letter.to`, which has these
-    /// counters, is within their limits. Otherwise returns the limits for those that stay in this queue.
-    pub(crate) fn bounds_if_full(
-        &self,
-        mut bounds: DeadLetterBounds,
-        carrier: &Counters,
-    ) -> Option<DeadLetterBounds> {
-        let limits = self.bounds_by_room(bounds);
-        let carried_bytes = carrier.queued_bytes + carrier.queued * ROW_OVERHEAD_BYTES;
-        let is_full =
-            carrier.queued >= limits.max_messages as u64 || carried_bytes >= limits.max_bytes;
-        if !is_full || carrier.spooled == 0 {
-            return None;
-        }
-        // The spool has taken the share of dead letters, so only the minimum of each route is left.
-        let (messages, bytes) = self.counted_size();
-        if bounds.has_default_bytes
-            && let Some(capacity) = self.store.capacity()
-        {
-            bounds.max_bytes = bounds.max_bytes.min(capacity / MIN_ROOM_DIVISOR).max(bytes);
-        }
-        if bounds.has_default_messages {
-            bounds.max_messages = bounds.max_messages.max(messages);
-        }
-        bounds.has_default_bytes = false;
-        bounds.has_default_messages = false;
-        Some(bounds)
-    }
-
     /// Raises the default limits for the overflow of queues to what the other dead letters leave of
     /// their half of the store, and the overflow of other routes of the memory for its index.
     fn overflow_bounds(&self, mut bounds: DeadLetterBounds) -> DeadLetterBounds {
-        let (Some(queues), Some(capacity)) = (&self.room, self.store.capacity()) else {
+        let (Some(_), Some(space)) = (&self.room, self.store.space()) else {
             return bounds;
         };
-        let mut room = capacity / ROOM_DIVISOR;
+        let mut room = space
+            .limit_for_dead_letters()
+            .saturating_sub(self.carried_bytes(true));
         let mut entries = self.index.lock().limits.max_overflow;
-        let stored = |(messages, bytes)| bytes + messages as u64 * ROW_OVERHEAD_BYTES;
-        for queue in queues.lock().iter().filter_map(Weak::upgrade) {
+        for queue in self.queues_of_store() {
             let index = queue.index.lock();
-            room = room.saturating_sub(stored(index.size_of(false)));
+            room = room.saturating_sub(stored_bytes(index.size_of(false)));
             if !std::ptr::eq(&*queue, self) {
                 let overflow = index.size_of(true);
-                room = room.saturating_sub(stored(overflow));
+                room = room.saturating_sub(stored_bytes(overflow));
                 entries = entries.saturating_sub(overflow.0);
             }
         }
@@ -341,9 +322,10 @@ impl DeadLetterQueue {
             let number = index.next_number;
             if usage.overflow_of.is_some()
                 && bounds.evicts_overflow
-                && let Some(capacity) = self.store.scarce_capacity()
+                && let Some(space) = self.store.space()
+                && space.bytes > space.limit_for_absent()
             {
-                index.shrink_overflow(usage, capacity, &mut bounds);
+                index.shrink_overflow(usage, space.capacity(), &mut bounds);
             }
             let evicted = index.evict_for(usage, &bounds);
             let evicted = evicted.ok_or(StoreUnavailable)?;
@@ -552,6 +534,11 @@ impl DeadLetterQueue {
             index.busy.remove(&number);
         }
     }
+}
+
+/// Returns the size of the rows of that many dead letters with that many payload bytes.
+const fn stored_bytes((messages, bytes): (usize, u64)) -> u64 {
+    bytes + messages as u64 * ROW_OVERHEAD_BYTES
 }
 
 impl StoredDeadLetter {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -43,6 +44,8 @@ pub struct Persistence {
     store_failed: CancellationToken,
     routes: Mutex<RouteData>,
     dead_letter_room: Arc<SharedRoom>,
+    /// The size of the rows of messages without an acknowledgement in all open spools.
+    adopted_bytes: Arc<AtomicU64>,
     index_limits: IndexLimits,
     moves: Arc<PendingMoves>,
 }
@@ -127,6 +130,7 @@ impl Persistence {
             is_durable: true,
             store_failed: failed,
             dead_letter_room: Arc::default(),
+            adopted_bytes: Arc::default(),
             index_limits,
             routes: Mutex::new(RouteData {
                 recovered,
@@ -229,6 +233,7 @@ impl Persistence {
             self.route_store(&mut routes, route),
             spool,
             first_received_at,
+            Arc::clone(&self.adopted_bytes),
         );
         routes.spools.insert(key, Arc::clone(&spool));
         spool

@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use weida_engine::metrics::MetricsScope;
 use weida_engine::store::Table;
+use weida_engine::store::shares::margin;
 use weida_engine::{Store, StoreError};
 use weida_store::Directory;
 
@@ -88,7 +89,7 @@ pub(crate) fn spool_capacity(settings: &Settings) -> u64 {
         _ => u64::MAX,
     };
     let capacity = on_disk.min(settings.max_bytes);
-    capacity - super::shares::headroom(capacity)
+    capacity - margin(capacity)
 }
 
 /// The size of the largest queue entry that only refers to its message. A message that is this small

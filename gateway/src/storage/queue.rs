@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_engine::adapter::{QueueStorage, RecordDecoder, SpooledMessage};
 use weida_engine::engine::{RouteStore, SpoolContents};
-use weida_engine::store::Batch;
+use weida_engine::store::{Batch, Claims, StoreSpace};
 use weida_engine::{BoxFuture, RouteId, StoreError};
 
 use super::keys::Table;
@@ -50,9 +50,12 @@ impl QueueStorage for QueueStore {
         self.spool.is_durable()
     }
 
-    fn store_usage(&self) -> Option<(u64, u64)> {
-        let space = self.persistence.store().space()?;
-        Some((space.bytes, super::shares::capacity(space)))
+    fn store_space(&self) -> Option<StoreSpace> {
+        self.persistence.store().space()
+    }
+
+    fn claims(&self) -> Option<Arc<Claims>> {
+        self.persistence.store().claims()
     }
 
     fn set_orphaned(&self, contents: SpoolContents) {

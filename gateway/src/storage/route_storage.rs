@@ -39,11 +39,14 @@ pub(crate) struct StorageSettings {
     pub(crate) bounds: DeadLetterBounds,
     /// The route that carries dead letters to another destination, if any. Dead letters that it
     /// does not accept are stored in this route's queue.
-    pub(crate) forward: Option<RouteEnds>,
+    pub(crate) forward: Option<Arc<RouteEnds>>,
+    /// The storage of that route.
+    pub(crate) forward_storage: Option<Arc<RouteStorage>>,
 }
 
 impl RouteStorage {
     pub(crate) fn configure(&self, settings: StorageSettings) {
+        self.dead_letters.set_carrier(settings.forward.as_ref());
         self.settings.store(Arc::new(settings));
     }
 
@@ -137,8 +140,8 @@ impl RouteStore for RouteStorage {
         self.spool.bytes.store(bytes, Relaxed);
     }
 
-    fn free_spool_bytes(&self) -> u64 {
-        self.store.free_bytes()
+    fn share_for_adopted(&self, held: u64) -> u64 {
+        self.spool.share_for_adopted(held)
     }
 
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
@@ -182,7 +185,14 @@ impl RouteStore for RouteStorage {
             let settings = self.settings.load_full();
             let mut bounds = settings.bounds;
             if let Some(route) = &settings.forward {
-                // The spool of that route counts as dead letters. Those beyond their limits stay here.
+                // The spool of that route counts as dead letters. If none can be evicted there, those
+                // beyond the limits stay here.
+                if let Some(storage) = &settings.forward_storage {
+                    let queue = &self.dead_letters;
+                    queue
+                        .evict_carried(&dead_letter, bounds, route.engine(), &storage.spool)
+                        .await;
+                }
                 let carrier = route.engine().counters();
                 match self.dead_letters.bounds_if_full(bounds, &carrier) {
                     Some(full) => bounds = full,

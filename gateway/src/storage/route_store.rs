@@ -8,11 +8,12 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
-use weida_engine::store::{Batch, KeyRange, RangeSummary, StoreClock};
+use weida_engine::store::shares::{Claim, Party};
+use weida_engine::store::{Batch, KeyRange, RangeSummary, StoreClock, StoreSpace};
 use weida_engine::{RouteId, Store, StoreError};
 
 use super::keys::{RouteHash, quarantine_key, route_hash};
-use super::shares::{capacity, open_room, room_for_spool};
+use super::shares::open_room;
 
 /// Initial and maximum delay between retries of a store operation.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -97,21 +98,20 @@ impl ScopedStore {
         slot.map(|refused| refused.limit)
     }
 
-    /// Returns the size that the store can reach, if it has a limit.
-    pub(crate) fn capacity(&self) -> Option<u64> {
-        self.store.space().map(capacity)
+    /// Returns the size and the limits of the whole store, if it has any.
+    pub(crate) fn space(&self) -> Option<StoreSpace> {
+        self.store.space()
     }
 
-    /// Returns how many more bytes the route's spool can take.
-    pub(crate) fn free_bytes(&self) -> u64 {
-        self.store.space().map_or(u64::MAX, room_for_spool)
-    }
-
-    /// Returns the store's capacity, if more than three quarters of it are used.
-    pub(crate) fn scarce_capacity(&self) -> Option<u64> {
-        let space = self.store.space()?;
-        let capacity = capacity(space);
-        (space.bytes > capacity / 4 * 3).then_some(capacity)
+    /// Asks absent clients to give way if `party` will soon be refused.
+    pub(crate) fn claim(&self, party: Party) {
+        let claim = Claim::of_present(party);
+        let need = self.space().and_then(|space| space.need(claim));
+        if need.is_some()
+            && let Some(claims) = self.store.claims()
+        {
+            claims.send(claim);
+        }
     }
 
     fn record_refusal(&self, limit: StoreLimit, bytes: u64) {

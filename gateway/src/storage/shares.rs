@@ -1,20 +1,14 @@
-//! Divides the store, so that no party can stop the others.
-//!
-//! A party must leave as much room free as it holds, up to the [`headroom`]. So backlogs stop when
-//! only the headroom is left, and each further party can take half of what remains. The rule
-//! depends only on the stored rows, so a restart or a failover changes nothing.
+//! Applies [the division of the store](weida_engine::store::shares) to the rows of each batch.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use weida_engine::StoreError;
-use weida_engine::store::{Batch, StoreSpace, Write};
+use weida_engine::store::shares::{Claim, Party, margin};
+use weida_engine::store::{Batch, Claims, StoreSpace, Write};
 use weida_store::GroupSizes;
 
 use super::keys::{RouteHash, Table};
-
-/// The part of the store that large spools and queues leave free.
-pub(crate) const HEADROOM_PERCENT: u64 = 8;
 
 /// The part of `store.max_bytes` up to which a route's dead letters may use the store's reserve.
 const RESERVE_PERCENT: u64 = 1;
@@ -39,34 +33,15 @@ pub(super) fn party_of(key: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Returns the room that large spools and queues leave free in a store of `capacity` bytes.
-pub(super) const fn headroom(capacity: u64) -> u64 {
-    capacity / 100 * HEADROOM_PERCENT
-}
-
-/// Returns the size that the store can reach within its limit and on its disk.
-pub(super) fn capacity(space: StoreSpace) -> u64 {
-    let on_disk = space.bytes.saturating_add(space.available_disk_bytes);
-    on_disk.min(space.max_bytes)
-}
-
 /// Returns how many more bytes any party may store, however much it holds.
 pub(crate) fn open_room(space: StoreSpace) -> u64 {
-    let capacity = capacity(space);
-    (capacity - headroom(capacity)).saturating_sub(space.bytes)
-}
-
-/// Returns how many more bytes a spool may store that holds at most that much itself. Even if other
-/// backlogs have taken the [open room](open_room), it gets a part of the headroom.
-pub(super) fn room_for_spool(space: StoreSpace) -> u64 {
-    let free = capacity(space).saturating_sub(space.bytes);
-    open_room(space).max(free / 4)
+    space.available_to(Party::Backlog { held: u64::MAX })
 }
 
 /// Returns the bytes that large parties hold beyond their share, as after the limit was lowered.
 /// They do not count toward the limit, so the other parties still have room.
 pub(super) fn excess(held: &GroupSizes, max_bytes: u64) -> u64 {
-    let kept = headroom(max_bytes) / 2;
+    let kept = margin(max_bytes) / 2;
     let sizes = held.all().map(|(_, size)| size);
     let large: u64 = sizes.filter(|size| *size > kept).sum();
     large.saturating_sub(max_bytes - kept)
@@ -119,6 +94,17 @@ impl<'a> Growth<'a> {
         (self.total > self.batch.allowed_growth()).then_some(self.total)
     }
 
+    /// Sends a claim for each spool, queue and dead-letter queue that grows. Sessions send their own.
+    pub(super) fn claim(&self, held: &GroupSizes, claims: &Claims) {
+        for (party, growth) in self.parties.all() {
+            // The names of the other parties are text in lower case.
+            if matches!(Table::of(party), Some(Table::Spool | Table::DeadLetter)) {
+                let held = held.get(party) + growth;
+                claims.send(Claim::of_present(Party::Backlog { held }));
+            }
+        }
+    }
+
     /// Checks that each party that grows stays within its share.
     ///
     /// # Errors
@@ -137,18 +123,14 @@ impl<'a> Growth<'a> {
         if is_move || is_copy {
             return Ok(());
         }
-        let headroom = headroom(capacity(space));
         let mut must_stay_free = 0;
         for (party, growth) in self.parties.all() {
             let size = held.get(party) + growth;
             if may_use_reserve && size <= space.max_bytes / 100 * RESERVE_PERCENT {
                 continue;
             }
-            // A working spool or queue drains until it has room again. The other parties can stay
-            // large while they work, so they must outlast a full spool.
             let is_spool = party.starts_with(&[Table::Spool as u8]);
-            let most = if is_spool { headroom } else { headroom / 2 };
-            must_stay_free = must_stay_free.max(size.min(most));
+            must_stay_free = must_stay_free.max(space.must_stay_free(size, is_spool));
         }
         let needed = space.bytes + self.total;
         let limit = (space.max_bytes).saturating_add(excess(held, space.max_bytes));

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_engine::engine::{Rows, SpoolContents, StoreUnavailable};
 use weida_engine::store::Batch;
+use weida_engine::store::shares::Party;
 use weida_engine::{Envelope, StoreError};
 
 use super::keys::Table;
@@ -46,6 +47,9 @@ pub(crate) struct Spool {
     first_received_at: Option<u64>,
     /// The payload bytes of the messages that are only in the spool.
     pub(super) bytes: AtomicU64,
+    /// The size of the rows of messages without an acknowledgement, here and in all spools.
+    adopted_bytes: AtomicU64,
+    all_adopted_bytes: Arc<AtomicU64>,
 }
 
 impl Spool {
@@ -53,9 +57,13 @@ impl Spool {
         store: Arc<ScopedStore>,
         recovered: SpoolContents,
         first_received_at: Option<u64>,
+        all_adopted_bytes: Arc<AtomicU64>,
     ) -> Arc<Self> {
+        all_adopted_bytes.fetch_add(recovered.adopted_bytes, Relaxed);
         Arc::new(Self {
             store,
+            adopted_bytes: AtomicU64::new(recovered.adopted_bytes),
+            all_adopted_bytes,
             bytes: AtomicU64::new(recovered.bytes),
             recovered,
             first_received_at,
@@ -70,6 +78,31 @@ impl Spool {
 
     pub(super) fn stored_bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
+    }
+
+    /// See [`RouteStore::share_for_adopted`](weida_engine::engine::RouteStore::share_for_adopted).
+    pub(super) fn share_for_adopted(&self, held: u64) -> u64 {
+        let before = self.set_adopted_bytes(held);
+        let together = self.all_adopted_bytes.load(Relaxed);
+        let party = Party::Unacknowledged { held, together };
+        // A route at its limit cannot grow, so only a draining one claims nothing.
+        if held > 0 && held >= before {
+            self.store.claim(party);
+        }
+        let space = self.store.space();
+        // The first row always fits, so that the route gets to claim more.
+        space.map_or(u64::MAX, |space| (held + space.available_to(party)).max(1))
+    }
+
+    /// Returns the previous size.
+    fn set_adopted_bytes(&self, bytes: u64) -> u64 {
+        let before = self.adopted_bytes.swap(bytes, Relaxed);
+        if bytes != before {
+            // The sum wraps too, which subtracts.
+            let change = bytes.wrapping_sub(before);
+            self.all_adopted_bytes.fetch_add(change, Relaxed);
+        }
+        before
     }
 
     pub(super) fn key(&self, seq: u64) -> Bytes {
@@ -191,9 +224,21 @@ impl Spool {
         }
     }
 
+    /// Returns the number of the last row, if the store can be read and has one.
+    pub(super) async fn last_row(&self) -> Option<u64> {
+        let range = Table::Spool.range(self.store.hash, 0, u64::MAX);
+        row_number(&self.store.summarize(range).await.ok()?.last_key?)
+    }
+
     pub(super) async fn remove(&self, seqs: Vec<u64>) {
         let keys = seqs.into_iter().map(|seq| self.key(seq));
         self.store.remove(keys).await;
+    }
+}
+
+impl Drop for Spool {
+    fn drop(&mut self) {
+        self.set_adopted_bytes(0);
     }
 }
 

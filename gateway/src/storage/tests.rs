@@ -294,6 +294,21 @@ async fn eviction_continues_beyond_the_index() {
 }
 
 #[tokio::test]
+async fn unacknowledged_messages_of_all_routes_share_half_of_the_store() {
+    let disk = FaultyStore {
+        max_bytes: Some(1_000_000),
+        ..FaultyStore::new()
+    };
+    let persistence = load_with_small_index(disk.store()).await;
+    let [first, second] = ["first", "second"].map(|route| persistence.route(&route.into()));
+    assert_eq!(first.share_for_adopted(0), 460_000);
+    first.share_for_adopted(400_000);
+    assert!(second.share_for_adopted(0) < 300_000);
+    first.share_for_adopted(0);
+    assert_eq!(second.share_for_adopted(0), 460_000);
+}
+
+#[tokio::test]
 async fn dead_letters_of_all_routes_take_half_of_the_store_by_default() {
     // A dead letter counts with 356 bytes.
     let disk = FaultyStore {
@@ -301,7 +316,7 @@ async fn dead_letters_of_all_routes_take_half_of_the_store_by_default() {
         ..FaultyStore::new()
     };
     let persistence = load_with_small_index(disk.store()).await;
-    for (route, expected) in [("first", 800), ("second", 100)] {
+    for (route, expected) in [("first", 800), ("second", 128)] {
         let storage = persistence.route(&route.into());
         storage.configure(StorageSettings {
             bounds: DeadLetterBounds {
@@ -325,7 +340,7 @@ async fn dead_letters_beyond_a_full_spool_to_their_destination_keep_the_routes_m
         ..FaultyStore::new()
     };
     let storage = open(disk.store()).await;
-    for (queued, expected) in [(799, None), (800, Some((10_000, 356 * 100)))] {
+    for (queued, expected) in [(799, None), (800, Some((10_000, 356 * 128)))] {
         let mut carrier = weida_engine::Counters::default();
         carrier.queued = queued;
         carrier.queued_bytes = queued * 100;

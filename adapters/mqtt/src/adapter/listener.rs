@@ -6,6 +6,7 @@ mod validate;
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tracing::{error, warn};
@@ -19,11 +20,10 @@ use weida_engine::adapter::{
 use weida_engine::config::{Diagnostics, KIB, ListenerConfig};
 use weida_engine::{Adapter, BoxFuture, Component, ComponentContext, Level};
 
-use crate::broker::session::max_index_bytes;
 use crate::config::{
     AclFilter, AuthMethod, Bind, Config, DEFAULT_MAX_MESSAGE_BYTES, EgressRoute, FixedLimits,
-    IngressRoute, Listener, ListenerOptions, ListenerSourceConfig, ParsedAclRule, SinkConfig,
-    filter,
+    IngressRoute, Listener, ListenerOptions, ListenerSourceConfig, ParsedAclRule, SessionExpiry,
+    SinkConfig, filter,
 };
 use crate::{MqttServer, PreparedConfig, metrics};
 
@@ -170,7 +170,6 @@ impl Adapter for MqttListener {
         let mut sessions_left = limits.max_sessions.as_u64();
         // Large packets may take as much as the queues and buffers.
         let mut total = 2 * limits.max_held_bytes.as_u64() + limits.max_retained_bytes.as_u64();
-        total += max_index_bytes(limits.max_held_bytes.get()) as u64;
         for listener in listeners {
             let configured = listener.max_sessions.map(|count| count.as_u64());
             let sessions = configured.unwrap_or(sessions_left).min(sessions_left);
@@ -179,6 +178,14 @@ impl Adapter for MqttListener {
             if listener.tls.is_some() {
                 total += sessions * TLS_BYTES;
             }
+        }
+        // Only the free memory bounds the indexes of stored queues.
+        let mut expiries = spec
+            .instances
+            .iter()
+            .map(|instance| instance.options.session_expiry_max);
+        if expiries.any(|expiry| expiry != Some(SessionExpiry::ZERO)) {
+            total = total.max(limits.session_memory as u64);
         }
         total
     }
@@ -279,14 +286,14 @@ impl Component for MqttServer {
                 Incident::slow_subscriber(Arc::clone(&listener), name.as_deref(), missed);
             if overflows > 0 {
                 let limits = "see `mqtt.queue_bytes` and `mqtt.queue_messages`, or for a stored \
-                              session `store.max_bytes` and `limits.max_held_bytes`";
+                              session `store.max_bytes` and `limits.memory_high`";
                 slow.message = slow.message.map_text(|text| format!("{text}; {limits}"));
             }
             let evicted = Incident {
                 kind: IncidentKind::SessionsEvicted,
                 subject: Arc::clone(&listener),
                 message: metrics.last_eviction.lock().clone(),
-                count: metrics.sessions_evicted.get(),
+                count: metrics.evictions.load(Relaxed),
             };
             [slow, evicted, metrics.id_conflicts.incident(listener)]
         });

@@ -322,6 +322,7 @@ impl Router {
             None => first_table = Some(table),
             Some(_) => other_tables.push(table),
         });
+        let skips_groups = context.tracker.is_some_and(FanOutTracker::skips_groups);
         let mut fan_out = FanOut {
             message: None,
             make_message: Some(make_message),
@@ -329,7 +330,7 @@ impl Router {
             result: FanOutResult::default(),
         };
         let shares = self.shares.trie();
-        if shares.len() > 0 {
+        if shares.len() > 0 && !skips_groups {
             shares.visit(topic, |groups| {
                 groups
                     .iter()

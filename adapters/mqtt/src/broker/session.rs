@@ -44,11 +44,11 @@ use weida_engine::SessionKey;
 use weida_engine::adapter::clients::SentCounter;
 use weida_engine::metrics::LossCause;
 
-pub(crate) use absent::LongAbsence;
+pub(crate) use absent::AbsentSession;
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
 pub(crate) use budget::{
     FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, Reader, Reservation, SMALL_BYTES,
-    SharedBudget, max_index_bytes,
+    SharedBudget,
 };
 pub(crate) use buffers::{BufferCharge, BufferSizes};
 pub(crate) use connection_handle::{
@@ -66,7 +66,6 @@ pub(crate) use key::TableKey;
 pub(crate) use queue::{
     EnqueueResult, Line, OutboundQueue, PullLimits, ReceiverLimits, Shortage, StoredCopy,
 };
-pub(crate) use queue_reservation::INDEX_ENTRY_BYTES;
 pub(crate) use slots::{PrincipalLimits, SessionSlot, SessionSlots};
 pub(crate) use subscriptions::{Subscription, Subscriptions};
 pub(crate) use table::SessionTable;

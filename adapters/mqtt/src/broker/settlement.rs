@@ -7,7 +7,7 @@
 //! subscriber is responsive, and becomes *overdue* when the subscriber stalls or disconnects. The
 //! route waits only for awaited tickets.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -72,6 +72,11 @@ pub(crate) struct FanOutTracker<'a> {
     settlement: OnceCell<Arc<Settlement>>,
     /// Sessions that still hold a copy from an earlier attempt.
     skipped: Vec<u64>,
+    /// Collects the offline sessions that do not count as subscribers, if the message waits for one.
+    deferred: Option<RefCell<Vec<u64>>>,
+    behind: &'a [u64],
+    /// If set, the only sessions that get a copy, sorted.
+    only: Option<&'a [u64]>,
     outcomes: Cell<QueueOutcomes>,
     /// The recipient of the latest QoS 1 or 2 copy that was queued.
     pub(crate) last_queued: Cell<Option<Recipient>>,
@@ -85,6 +90,9 @@ impl<'a> FanOutTracker<'a> {
             waker,
             settlement: OnceCell::new(),
             skipped: Vec::new(),
+            deferred: None,
+            behind: &[],
+            only: None,
             outcomes: Cell::default(),
             last_queued: Cell::default(),
         }
@@ -97,7 +105,49 @@ impl<'a> FanOutTracker<'a> {
     }
 
     pub(crate) fn skips(&self, session: u64) -> bool {
-        self.skipped.contains(&session)
+        let is_excluded = |only: &[u64]| only.binary_search(&session).is_err();
+        self.skipped.contains(&session) || self.only.is_some_and(is_excluded)
+    }
+
+    /// Returns whether shared subscriptions get no copy.
+    pub(crate) const fn skips_groups(&self) -> bool {
+        self.only.is_some()
+    }
+
+    /// Marks the message as one that waits for a subscriber. The sorted sessions `behind` have yet to get
+    /// an earlier message of its key.
+    pub(crate) fn require_subscriber(&mut self, behind: &'a [u64]) {
+        self.deferred = Some(RefCell::default());
+        self.behind = behind;
+    }
+
+    pub(crate) const fn requires_subscriber(&self) -> bool {
+        self.deferred.is_some()
+    }
+
+    /// Returns whether a session gets its copy only once the message is delivered, and remembers the
+    /// session. `counts` returns whether it counts as a subscriber.
+    pub(crate) fn defers(&self, recipient: Recipient, counts: impl FnOnce() -> bool) -> bool {
+        let (Some(deferred), Recipient::Session(number)) = (&self.deferred, recipient) else {
+            return false;
+        };
+        let is_deferred = !counts() || self.behind.binary_search(&number).is_ok();
+        if is_deferred {
+            deferred.borrow_mut().push(number);
+        }
+        is_deferred
+    }
+
+    /// Returns the sessions whose copies were [deferred](Self::defers), sorted.
+    pub(crate) fn take_deferred(&mut self) -> Vec<u64> {
+        let mut sessions = self.deferred.take().unwrap_or_default().into_inner();
+        sessions.sort_unstable();
+        sessions
+    }
+
+    /// Limits the fan-out to the result of [`take_deferred`](Self::take_deferred).
+    pub(crate) const fn limit_to(&mut self, sessions: &'a [u64]) {
+        self.only = Some(sessions);
     }
 
     pub(crate) fn record(&self, outcome: QueueOutcome) {

@@ -17,9 +17,9 @@ pub struct ListenerOptions {
     /// if the store does not sync. An MQTT 5 client can ask for less.
     pub session_expiry_max: Option<SessionExpiry>,
     /// Lets the sessions of anonymous clients outlast their connections. Any client that uses the
-    /// same client ID then gets the session's messages.
-    #[default(true)]
-    pub anonymous_sessions: bool,
+    /// same client ID then gets the session's messages. They do by default, but only with an explicit
+    /// `true` does such a session take a route's message that waits for a subscriber.
+    pub anonymous_sessions: Option<bool>,
     /// The maximum keep-alive interval of a client.
     #[default(Time::new(1200 * SECOND))]
     pub keep_alive_max: Time<SECOND, { 65_535 * SECOND }>,

@@ -169,7 +169,7 @@ impl ServerContext {
 
     /// Returns the granted expiry in seconds for a client that requested `requested`.
     pub(crate) fn session_expiry(&self, requested: u32, principal: &Principal) -> u32 {
-        if principal.is_anonymous() && !self.config.options.anonymous_sessions {
+        if principal.is_anonymous() && self.config.options.anonymous_sessions == Some(false) {
             return 0;
         }
         requested.min(seconds(self.config.options.session_expiry_max))
@@ -232,6 +232,8 @@ impl ServerContext {
     /// publishers.
     fn queue_for(&self, principal: &Principal) -> QueueLimits {
         let mut queue = self.queue;
+        queue.counts_while_offline =
+            !principal.is_anonymous() || self.config.options.anonymous_sessions == Some(true);
         let mut may_block = self.mqtt().queue_block_for.iter();
         if queue.full == QueueFull::Block
             && !may_block.any(|pattern| pattern.matches(principal.as_str()))

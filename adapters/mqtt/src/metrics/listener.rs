@@ -2,7 +2,7 @@
 
 use std::array::from_fn;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -48,6 +48,8 @@ pub struct ListenerMetrics {
     pub sessions_offline: Gauge,
     /// Sessions of absent clients that were deleted to make room.
     pub sessions_evicted: Counter,
+    /// The same, and each time that an absent session has lost its oldest messages.
+    pub(crate) evictions: AtomicU64,
     /// The description of the last of them, for the alarm.
     pub(crate) last_eviction: Mutex<Reason>,
     /// Accepted connections.
@@ -119,6 +121,7 @@ impl ListenerMetrics {
             sessions_connected: Gauge::new(scope, &super::SESSIONS, &[("state", "connected")]),
             sessions_offline: Gauge::new(scope, &super::SESSIONS, &[("state", "away")]),
             sessions_evicted: counter(&super::SESSIONS_EVICTED, &[]),
+            evictions: AtomicU64::new(0),
             last_eviction: Mutex::default(),
             accepted: counter(&general::LISTENER_ACCEPTED, &[]),
             connected: ["3.1.1", "5"].map(|version| {

@@ -67,7 +67,7 @@ pub(crate) fn persistent_config() -> Config {
     let mut config = config();
     let options = &mut config.listeners[0].options;
     options.session_expiry_max = Some(SessionExpiry::After(Duration::from_secs(HOUR.into())));
-    options.anonymous_sessions = true;
+    options.anonymous_sessions = Some(true);
     config
 }
 

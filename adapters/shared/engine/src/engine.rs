@@ -357,12 +357,12 @@ impl Engine {
                 events.push(event);
             }
             let mut requests = Vec::new();
-            let free_bytes = store.map_or(0, RouteStore::free_spool_bytes);
             let step = self.update(|shared, now| {
-                shared.core.adopted_rows.set_free_bytes(free_bytes);
                 for event in events {
                     shared.core.handle_store(event, now);
                 }
+                let share = |held| store.map_or(0, |store| store.share_for_adopted(held));
+                shared.core.adopted_rows.update_share(share);
                 shared.core.handle_timeout(now);
                 shared.core.settle(now);
                 requests.extend(std::iter::from_fn(|| shared.core.poll_store()));

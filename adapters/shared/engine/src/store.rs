@@ -18,14 +18,17 @@ use tokio::sync::oneshot;
 use crate::BoxFuture;
 
 mod batch;
+mod claims;
 mod clock;
 mod memory;
 pub mod record;
+pub mod shares;
 mod single_row;
 mod table;
 mod undecodable;
 
 pub use batch::{Batch, KeyRange, Write};
+pub use claims::{ClaimReceiver, Claims};
 pub use clock::{ClockReading, FirstStep, ProvisionalTime, StoreClock};
 pub use memory::MemoryStore;
 pub use single_row::{RowEncoding, SingleRow};
@@ -97,6 +100,12 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
 
     /// Returns the used space and the limits without waiting, or `None` if they are unknown.
     fn space(&self) -> Option<StoreSpace> {
+        None
+    }
+
+    /// Returns the channel on which growing parties ask for the storage of absent clients, if the store
+    /// has one.
+    fn claims(&self) -> Option<Arc<Claims>> {
         None
     }
 

@@ -30,6 +30,7 @@ use weida_engine::adapter::{
 };
 use weida_engine::engine::{Overflow, SpoolContents};
 use weida_engine::metrics::MetricsScope;
+use weida_engine::store::StoreSpace;
 use weida_engine::{
     BoxFuture, Completer, ComponentContext, Outcome, Reason, RouteId, RouteTable, Untrusted,
 };
@@ -565,15 +566,18 @@ impl ActiveQueues {
         let Some(first) = self.served.first() else {
             return;
         };
-        let usage = first.lease.store.storage.store_usage();
-        let (used, capacity) = usage.unwrap_or((0, u64::MAX));
+        let storage = &first.lease.store.storage;
+        let space = storage.store_space().unwrap_or(StoreSpace {
+            bytes: 0,
+            max_bytes: u64::MAX,
+            available_disk_bytes: u64::MAX,
+        });
         let all = Vec::from_iter(self.served.iter().map(|served| &*served.lease.queue));
-        self.memory.divide(&all, used, capacity);
+        self.memory.divide(&all, space, storage.claims().as_deref());
         let of_sites = self.served.iter().filter(|served| served.is_for_one_peer);
         let leases = of_sites.map(|served| &served.lease);
         let queues = Vec::from_iter(leases.clone().map(|lease| lease.sample_site()));
-        for (lease, limit) in leases.zip(stalled::limits(&queues, used, capacity, self.memory.high))
-        {
+        for (lease, limit) in leases.zip(stalled::limits(&queues, space, self.memory.high)) {
             lease.queue.give_way(limit);
         }
     }

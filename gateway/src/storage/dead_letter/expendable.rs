@@ -1,12 +1,11 @@
 //! Makes room by evicting the *expendable* dead letters: those of messages that a route
 //! [keeps while it has room](weida_engine::Keeps::WhileRoom).
 
-use std::sync::{Arc, Weak};
-
 use tokio::time::Instant;
+use weida_engine::store::StoreSpace;
 
 use super::index::ROW_OVERHEAD_BYTES;
-use super::{DeadLetterQueue, DeadLetterUsage, ROOM_DIVISOR};
+use super::{DeadLetterQueue, DeadLetterUsage, stored_bytes};
 use crate::plan::DeadLetterBounds;
 
 /// The most dead letters that another route loses in one step.
@@ -36,24 +35,17 @@ impl DeadLetterQueue {
         }
     }
 
-    fn queues_of_store(&self) -> Vec<Arc<Self>> {
-        let Some(room) = &self.room else {
-            return Vec::new();
-        };
-        room.lock().iter().filter_map(Weak::upgrade).collect()
-    }
-
     /// Returns whether the dead letters of all routes leave no room for the `new` one. Otherwise a
     /// queue is full by a limit of its own, and gains nothing from the others.
     fn is_shared_room_full(&self, new: DeadLetterUsage) -> bool {
-        let mut used = new.bytes + ROW_OVERHEAD_BYTES;
+        let mut used = new.bytes + ROW_OVERHEAD_BYTES + self.carried_bytes(true);
         for queue in self.queues_of_store() {
-            let (messages, bytes) = queue.size();
-            used += bytes + messages as u64 * ROW_OVERHEAD_BYTES;
+            used += stored_bytes(queue.size());
         }
-        let capacity = self.store.capacity().unwrap_or(u64::MAX);
+        let space = self.store.space();
+        let limit = space.map_or(u64::MAX, StoreSpace::limit_for_dead_letters);
         // A queue derives its limit on the count from the mean size, and so is full a little sooner.
-        used > capacity / ROOM_DIVISOR - capacity / ROOM_DIVISOR / 1000
+        used > limit - limit / 1000
     }
 
     /// Returns whether an expendable dead letter is indexed, after searching the tail for some.

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 use weida_engine::store::{
-    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreSpace, StoreStats,
+    Batch, Claims, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreSpace, StoreStats,
     UndecodableRows, Write,
 };
 use weida_engine::{BoxFuture, Store, StoreError};
@@ -45,6 +45,7 @@ pub(super) struct DiskStore {
     max_bytes: Arc<AtomicU64>,
     write_error: Arc<Mutex<Option<String>>>,
     space_error: Arc<Mutex<Option<String>>>,
+    claims: Arc<Claims>,
     min_free_disk: u64,
     capacity: Arc<Semaphore>,
     is_damaged_copy: Arc<AtomicBool>,
@@ -61,6 +62,7 @@ impl DiskStore {
         let max_bytes = Arc::clone(&config.max_bytes);
         let write_error = Arc::clone(&config.write_error);
         let space_error = Arc::clone(&config.space_error);
+        let claims = Arc::clone(&config.claims);
         let min_free_disk = config.min_free_disk;
         let is_copy = config.is_copy;
         let is_damaged_copy = Arc::<AtomicBool>::default();
@@ -98,6 +100,7 @@ impl DiskStore {
             max_bytes,
             write_error,
             space_error,
+            claims,
             min_free_disk,
             capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
             is_damaged_copy,
@@ -249,6 +252,10 @@ impl Store for DiskStore {
             max_bytes: self.max_bytes.load(Ordering::Relaxed),
             available_disk_bytes: free_bytes.saturating_sub(self.min_free_disk),
         })
+    }
+
+    fn claims(&self) -> Option<Arc<Claims>> {
+        Some(Arc::clone(&self.claims))
     }
 
     fn write_error(&self) -> Option<String> {

@@ -1,11 +1,12 @@
 //! The engine `memory`.
 
 use std::future::ready;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
-use weida_engine::store::{Batch, CommitToken, KeyRange, StoreSpace, StoreStats};
+use weida_engine::store::{Batch, Claims, CommitToken, KeyRange, StoreSpace, StoreStats};
 use weida_engine::{BoxFuture, MemoryStore, Store, StoreError};
 use weida_store::GroupSizes;
 
@@ -17,6 +18,7 @@ pub(super) struct DividedMemoryStore {
     rows: MemoryStore,
     /// Locked for the whole of a write.
     usage: Mutex<(GroupSizes, StoreSpace)>,
+    claims: Arc<Claims>,
 }
 
 impl DividedMemoryStore {
@@ -29,6 +31,7 @@ impl DividedMemoryStore {
         Self {
             rows: MemoryStore::new(u64::MAX, max_bytes),
             usage: Mutex::new((GroupSizes::new(party_of), space)),
+            claims: Arc::default(),
         }
     }
 
@@ -42,6 +45,10 @@ impl DividedMemoryStore {
             let before = value.map_or(0, |value| key.len() + value.len()) as u64;
             growth.subtract(key, before);
             changes.push((key.clone(), before, after));
+        }
+        self.claims.observe(*space);
+        if space.is_crowded() {
+            growth.claim(held, &self.claims);
         }
         growth.check_shares(held, *space, 0)?;
         let limit = space.max_bytes + excess(held, space.max_bytes);
@@ -79,6 +86,10 @@ impl Store for DividedMemoryStore {
 
     fn space(&self) -> Option<StoreSpace> {
         Some(self.usage.lock().1)
+    }
+
+    fn claims(&self) -> Option<Arc<Claims>> {
+        Some(Arc::clone(&self.claims))
     }
 
     fn set_max_bytes(&self, max_bytes: u64) {

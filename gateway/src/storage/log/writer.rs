@@ -15,12 +15,12 @@ use tokio::time::Instant;
 use tracing::{error, info, warn};
 use weida_engine::StoreError;
 use weida_engine::metrics::MetricsScope;
-use weida_engine::store::{Batch, StoreSpace, Write};
+use weida_engine::store::{Batch, Claims, StoreSpace, Write, shares};
 use weida_store::Writer;
 
 use super::{Settings, StoreMetrics, SyncMode, free_bytes};
 use crate::allocator::release_free_memory;
-use crate::storage::shares::{Growth, excess, headroom, open_room, party_of, row_sizes};
+use crate::storage::shares::{Growth, excess, open_room, party_of, row_sizes};
 
 /// Maximum number of operations in one commit.
 const GROUP_OPERATIONS: usize = 1024;
@@ -56,6 +56,7 @@ pub(super) struct WriterConfig {
     pub(super) write_error: Arc<Mutex<Option<String>>>,
     /// See [`Store::space_error`](weida_engine::Store::space_error).
     pub(super) space_error: Arc<Mutex<Option<String>>>,
+    pub(super) claims: Arc<Claims>,
     pub(super) metrics: Arc<StoreMetrics>,
 }
 
@@ -67,6 +68,7 @@ impl WriterConfig {
             is_lazy: settings.sync == SyncMode::Off && !settings.is_copy,
             write_error: Arc::default(),
             space_error: Arc::default(),
+            claims: Arc::default(),
             group_operations: match settings.sync {
                 SyncMode::Each => 1,
                 SyncMode::Group | SyncMode::Off => GROUP_OPERATIONS,
@@ -230,9 +232,9 @@ impl WriterThread {
 
     /// Does one step of maintenance, and returns whether there is more to do.
     fn maintain(&mut self) -> bool {
-        // Removed rows must not use up the headroom.
+        // Removed rows must not use up the margin.
         let space = self.space();
-        let is_short_of_space = space.available_disk_bytes <= headroom(space.bytes)
+        let is_short_of_space = space.available_disk_bytes <= shares::margin(space.bytes)
             || (self.disk_full_at).is_some_and(|at| at.elapsed() < SHORTAGE_DURATION);
         let maintained = self.log.maintain(is_short_of_space);
         self.measure();
@@ -251,12 +253,23 @@ impl WriterThread {
         self.free_bytes = free_bytes(&self.config.path).unwrap_or(self.free_bytes);
         let usage = self.log.reader().usage();
         self.config.metrics.record_usage(usage, self.free_bytes);
+        self.config.claims.observe(StoreSpace {
+            max_bytes: self.config.max_bytes.load(Ordering::Relaxed),
+            ..self.space()
+        });
     }
 
     fn commit(&mut self, group: Vec<Request>) {
         if let Err(error) = self.check_files(false) {
             let fail = |request: Request| request.complete(Err(error.duplicate()));
             return group.into_iter().for_each(fail);
+        }
+        if self.space().is_crowded() {
+            for Request { batch, .. } in &group {
+                let growth = Growth::at_most(batch);
+                let claims = &self.config.claims;
+                self.log.with_groups(|held| growth.claim(held, claims));
+            }
         }
         let started = Instant::now();
         let mut results = Vec::with_capacity(group.len());

@@ -360,19 +360,24 @@ fn replay_does_not_reach_a_name_that_is_denied_to_the_sender() {
 }
 
 /// Starts a route whose dead letters go to a second broker. Returns the sockets of both brokers.
-fn start_with_dead_letter_broker() -> (BlockingGateway, TcpListener, TcpListener) {
+fn start_with_dead_letter_broker(keys: &str) -> (BlockingGateway, TcpListener, TcpListener) {
     let dead = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = dead.local_addr().unwrap();
     let table = format!("[[broker]]\nname = 'dead'\nprotocol = 'mqtt'\nurl = 'mqtt://{address}'");
-    let keys = "overflow = 'block'\ntransform = '\"changed\"'\n\
-                dead_letter.to = { broker = 'dead', topic = 'd/{topic}' }";
-    let (gateway, socket) = with_route_keys(keys, &table);
+    let keys = format!(
+        "transform = '\"changed\"'\n\
+         dead_letter.to = {{ broker = 'dead', topic = 'd/{{topic}}' }}\n{keys}"
+    );
+    let (mut gateway, socket) = configure_with_broker("drain_timeout = '2m'", &table);
+    gateway.edit("name = 'out'", &format!("name = 'out'\n{keys}"));
+    gateway.edit("topic = 't'", "topic = '+'");
+    gateway.start();
     (gateway, socket, dead)
 }
 
 #[test]
 fn forwarded_dead_letter_waits_in_the_spool_until_its_destination_is_back() {
-    let (gateway, socket, dead) = start_with_dead_letter_broker();
+    let (gateway, socket, dead) = start_with_dead_letter_broker("overflow = 'block'");
     let mut broker = accept_mqtt(&socket);
     let mut client = gateway.client("a");
     client.publish();
@@ -395,8 +400,54 @@ fn forwarded_dead_letter_waits_in_the_spool_until_its_destination_is_back() {
 }
 
 #[test]
+fn full_spool_of_forwarded_dead_letters_evicts_its_oldest() {
+    let keys = "overflow = 'block'\ndead_letter.max_messages = 3\n\
+                dead_letter.on_full = 'drop-oldest'";
+    let (gateway, socket, dead) = start_with_dead_letter_broker(keys);
+    let mut broker = accept_mqtt(&socket);
+    let mut client = gateway.client("a");
+    for _ in 0..5 {
+        client.publish();
+        ack_publish(&mut broker, "t", NOT_AUTHORIZED);
+        client.receive(0x40);
+    }
+    assert_eq!(gateway.get("deadletters")["items"], serde_json::json!([]));
+    wait_until(|| gateway.has_alarm("dead_letters_evicted", "out"));
+
+    let mut dead = accept_mqtt(&dead);
+    for _ in 0..3 {
+        ack_publish(&mut dead, "d/t", SUCCESS);
+    }
+    wait_until(|| gateway.get("routes/out.dead")["delivered"] == 3);
+    assert_eq!(gateway.get("routes/out.dead")["filtered"], 2);
+}
+
+#[test]
+fn full_spool_of_forwarded_dead_letters_evicts_its_largest_topic() {
+    let keys = "overflow = 'spill'\ndead_letter.max_messages = 3";
+    let (gateway, socket, dead) = start_with_dead_letter_broker(keys);
+    let mut client = gateway.client("a");
+    let published = ["u", "t", "t", "t", "t"];
+    for topic in published {
+        client.send(0x32, format!("\0\x01{topic}\0\x01\0x").as_bytes());
+        client.receive(0x40);
+    }
+    let mut broker = accept_mqtt(&socket);
+    for (topic, count) in published.into_iter().zip(1_u64..) {
+        ack_publish(&mut broker, topic, NOT_AUTHORIZED);
+        wait_until(|| gateway.get("routes/out.dead")["received"] == count);
+    }
+    assert_eq!(gateway.get("routes/out.dead")["filtered"], 2);
+
+    let mut dead = accept_mqtt(&dead);
+    let mut topics = [(); 3].map(|()| dead.receive(0x32)[2..5].to_vec());
+    topics.sort();
+    assert_eq!(topics, [b"d/t", b"d/t", b"d/u"]);
+}
+
+#[test]
 fn dead_letter_that_its_destination_rejects_is_stored_once() {
-    let (gateway, socket, dead) = start_with_dead_letter_broker();
+    let (gateway, socket, dead) = start_with_dead_letter_broker("overflow = 'block'");
     let mut broker = accept_mqtt(&socket);
     let mut dead = accept_mqtt(&dead);
     let mut client = gateway.client("a");

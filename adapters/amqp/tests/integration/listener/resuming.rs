@@ -286,7 +286,7 @@ async fn durable_links_of_one_login_leave_room_also_after_a_restart() {
     let login = Principal::anonymous();
     let large = "x".repeat(50_000);
     for (resource, memory, expected) in [
-        (Resource::Store, 1 << 30, 17),
+        (Resource::Store, 1 << 30, 19),
         (Resource::Memory, 1 << 20, 10),
     ] {
         let store = store();

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use weida_engine::adapter::{Incident, IncidentKind};
 use weida_engine::{Reason, Untrusted};
 
-use crate::broker::session::{LongAbsence, SessionTable};
+use crate::broker::session::{AbsentSession, SessionTable};
 
 /// Returns an incident for each listener that has such sessions. It names the longest absent.
 pub(super) fn incidents(sessions: &SessionTable) -> impl Iterator<Item = Incident> {
@@ -42,7 +42,7 @@ pub(super) fn incidents(sessions: &SessionTable) -> impl Iterator<Item = Inciden
     })
 }
 
-fn describe(absence: &LongAbsence, messages: usize, sessions: usize) -> Reason {
+fn describe(absence: &AbsentSession, messages: usize, sessions: usize) -> Reason {
     let id = Untrusted(&absence.session.key().client_id);
     let days = absence.duration.as_secs() / 86_400;
     let mut text =

@@ -104,10 +104,11 @@ fn sessions(
     };
     let is_anonymous = listener.common.auth.contains(&AuthMethod::Anonymous);
     let has_no_login = listener.common.auth == [AuthMethod::Anonymous];
-    let anonymous_problem = (has_no_login && !options.anonymous_sessions).then_some((
-        "all clients are anonymous, and `anonymous_sessions` is false",
-        "remove `session_expiry_max` or `anonymous_sessions` from this listener",
-    ));
+    let anonymous_problem =
+        (has_no_login && options.anonymous_sessions == Some(false)).then_some((
+            "all clients are anonymous, and `anonymous_sessions` is false",
+            "remove `session_expiry_max` or `anonymous_sessions` from this listener",
+        ));
     let problem = store_problem.or(anonymous_problem);
     if let Some((reason, help)) = problem
         && let Some(expiry) = options.session_expiry_max
@@ -117,7 +118,7 @@ fn sessions(
             format!("`session_expiry_max` lets sessions outlast their connections, but {reason}");
         out.error("E055", section.value("session_expiry_max"), message, help);
     }
-    if section.has("anonymous_sessions") && options.anonymous_sessions && !is_anonymous {
+    if options.anonymous_sessions == Some(true) && !is_anonymous {
         report!(out, warning "W015" at section.key("anonymous_sessions"),
             "`anonymous_sessions` has no effect without \"anonymous\" in `auth`";
             help: "remove `anonymous_sessions`");

@@ -1,4 +1,4 @@
-//! The offline sessions, in the order in which they give way when their room is needed.
+//! The offline sessions, in the order in which they give way when their place is needed.
 //!
 //! 1. Anonymous sessions that were never resumed, the newest first. A client with a random ID leaves
 //!    one at each connection, and so mostly displaces its own.
@@ -15,11 +15,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_engine::store::StoreClock;
+use weida_engine::store::shares::LONG_ABSENCE;
 
 use super::Session;
-
-/// The absence after which the session of a login gives way, and one with messages raises an alarm.
-const LONG_ABSENCE: Duration = Duration::from_hours(7 * 24);
 
 /// Sessions by a time and their number.
 type ByTime = BTreeMap<(u64, u64), Absence>;
@@ -40,9 +38,9 @@ struct Absence {
     left_at: u64,
 }
 
-/// A session whose client has been absent for more than [`LONG_ABSENCE`].
+/// A session, and how long its client has been absent.
 #[derive(Debug)]
-pub(crate) struct LongAbsence {
+pub(crate) struct AbsentSession {
     pub(crate) session: Arc<Session>,
     pub(crate) duration: Duration,
 }
@@ -88,13 +86,25 @@ impl AbsentSessions {
         Some(&absence.session)
     }
 
+    pub(super) fn all(&self, clock: &StoreClock) -> Vec<AbsentSession> {
+        let now = Instant::now();
+        [&self.never_resumed, &self.anonymous, &self.logins]
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .map(|absence| AbsentSession {
+                session: Arc::clone(&absence.session),
+                duration: clock.age(absence.left_at, now),
+            })
+            .collect()
+    }
+
     /// Returns the sessions that have been absent for long.
-    pub(super) fn long_absences(&self, clock: &StoreClock) -> Vec<LongAbsence> {
+    pub(super) fn long_absences(&self, clock: &StoreClock) -> Vec<AbsentSession> {
         let now = Instant::now();
         [&self.never_resumed, &self.anonymous, &self.logins]
             .into_iter()
             .flat_map(|sessions| long_ago(sessions, clock))
-            .map(|absence| LongAbsence {
+            .map(|absence| AbsentSession {
                 session: Arc::clone(&absence.session),
                 duration: clock.age(absence.left_at, now),
             })

@@ -44,12 +44,6 @@ pub(super) const LARGE_BYTES: usize = 1 << 20;
 /// Per-copy overhead of a larger message, and the least charge for a small one.
 pub(super) const COPY_BYTES: usize = 256;
 
-/// Returns the memory that the indexes of long stored queues may use beside a budget of `limit`.
-/// They stay for days, so they must not take the room of connected clients.
-pub(crate) const fn max_index_bytes(limit: usize) -> usize {
-    limit / 2
-}
-
 /// The queue of a stalled client references at most one of this many parts of the free space.
 const STALLED_PARTS: usize = 2;
 /// The same for an absent client.
@@ -86,8 +80,6 @@ pub(crate) struct SharedBudget {
     pub(super) input_bytes: AtomicUsize,
     /// The bytes that connections have encoded and not written.
     pub(super) output_bytes: AtomicUsize,
-    /// The usage of [`max_index_bytes`].
-    pub(super) index_bytes: AtomicUsize,
     pressure: Pressure,
     /// The budget of the latest session, which further sessions of its login share.
     latest: Mutex<Weak<MemoryBudget>>,
@@ -100,7 +92,6 @@ impl SharedBudget {
             quota,
             input_bytes: AtomicUsize::new(0),
             output_bytes: AtomicUsize::new(0),
-            index_bytes: AtomicUsize::new(0),
             pressure,
             latest: Mutex::default(),
         })

@@ -5,8 +5,7 @@
 
 use weida_engine::access::account::{Account, Claim, Priority, Resource};
 
-use super::queue_reservation::INDEX_ENTRY_BYTES;
-use super::{Journal, SMALL_BYTES, Session, Shortage, message, will_to_publish};
+use super::{Journal, SMALL_BYTES, Session, message, will_to_publish};
 use crate::codec::Will;
 
 /// The memory of an idle connection and its session, with their allowances.
@@ -197,25 +196,9 @@ impl Session {
         self.charges.lock().will_bytes as usize
     }
 
-    /// Returns the approximate size of the session and its queue in the store.
-    pub(crate) fn stored_bytes(&self) -> usize {
-        if !self.persister.is_durable() {
-            return 0;
-        }
-        let (_, queued) = self.outbound().backlog();
-        queued + self.charges.lock().total.store
-    }
-
-    /// Returns the approximate bytes that the end of the session would free for a `shortage`.
-    pub(crate) fn held_bytes(&self, shortage: Shortage) -> usize {
-        match shortage {
-            Shortage::Store => self.stored_bytes(),
-            Shortage::Memory => {
-                let (copies, _) = self.outbound().backlog();
-                copies * INDEX_ENTRY_BYTES + self.charges.lock().total.memory
-            }
-            Shortage::Index => self.outbound().index_bytes(),
-        }
+    /// Returns the memory of the session without its queue.
+    pub(crate) fn own_memory(&self) -> u64 {
+        self.charges.lock().total.memory as u64
     }
 
     /// Refunds everything, when the session ends or is dropped.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use weida_engine::metrics::LossCause;
 
 use super::table::SessionState;
-use super::{DisconnectRequest, LongAbsence, Session, SessionTable, TableKey};
+use super::{AbsentSession, DisconnectRequest, Session, SessionTable, TableKey};
 
 impl SessionTable {
     /// Returns the offline sessions for which `is_revoked` is true.
@@ -38,22 +38,22 @@ impl SessionTable {
         }
     }
 
-    /// Returns the sessions that may give way, in the order in which they do.
-    pub(crate) fn absent_in_order(&self) -> Vec<Arc<Session>> {
-        self.absent.lock().in_order(&self.clock).cloned().collect()
+    /// Returns all offline sessions.
+    pub(crate) fn absent(&self) -> Vec<AbsentSession> {
+        self.absent.lock().all(&self.clock)
     }
 
-    /// Returns whether the sessions that may give way hold at least `amount` together.
-    pub(crate) fn absent_hold(&self, amount: usize, held: impl Fn(&Session) -> usize) -> bool {
+    /// Returns whether the sessions that may give way take at least `bytes` of memory without their queues.
+    pub(crate) fn absent_hold(&self, bytes: u64) -> bool {
         let mut total = 0;
         self.absent.lock().in_order(&self.clock).any(|session| {
-            total += held(session);
-            total >= amount
+            total += session.own_memory();
+            total >= bytes
         })
     }
 
     /// Returns the sessions that have been absent for more than seven days.
-    pub(crate) fn long_absences(&self) -> Vec<LongAbsence> {
+    pub(crate) fn long_absences(&self) -> Vec<AbsentSession> {
         self.absent.lock().long_absences(&self.clock)
     }
 
@@ -83,11 +83,11 @@ impl SessionTable {
         self.end_offline(&newest.table_key, |found| found.number() == newest.number())
     }
 
-    /// Ends `session` if it is still offline. Returns whether it did.
+    /// Ends `session` if it is still offline. Returns whether it did. The caller must hold an atomic
+    /// batch.
     pub(crate) fn evict(&self, session: &Session) -> bool {
-        self.end_offline_if(&session.table_key, |found| {
-            found.number() == session.number()
-        })
+        let is_same = |found: &Session| found.number() == session.number();
+        self.end_offline(&session.table_key, is_same).is_some()
     }
 
     /// Disconnects one anonymous client for whose session `is_candidate` is true. Returns whether

@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 use parking_lot::RwLockReadGuard;
 use tokio::time::Instant;
 use weida_engine::BoxFuture;
-use weida_engine::store::StoreSpace;
+use weida_engine::store::{Claims, StoreSpace};
 
 use super::MessageCopy;
 use super::copy::CopyKey;
@@ -107,6 +107,16 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
     /// Returns the size and the limits of the underlying store, if they are known.
     fn space(&self) -> Option<StoreSpace> {
         None
+    }
+
+    /// See [`Store::claims`](weida_engine::Store::claims).
+    fn claims(&self) -> Option<Arc<Claims>> {
+        None
+    }
+
+    /// Returns a token that commits when all earlier changes are written, or the store is full.
+    fn flush(&self) -> JournalToken {
+        JournalToken::COMMITTED
     }
 
     /// Returns the health of the underlying store.

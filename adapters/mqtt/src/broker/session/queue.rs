@@ -125,8 +125,8 @@ pub(crate) struct OutboundQueue {
     is_over_budget: bool,
     /// Whether the last pull has filled the client's window.
     is_window_full: bool,
-    /// What the queue has run short of, until other sessions are asked to give way.
-    shortage: Cell<Option<Shortage>>,
+    /// What the queue has run short of for a copy of which size, until others are asked to give way.
+    shortage: Cell<Option<(Shortage, u32)>>,
     /// Whether a read from the store is in progress.
     is_loading: bool,
     /// Whether the session is listed for a spill after the next commit.
@@ -449,7 +449,7 @@ impl OutboundQueue {
         let full = self.limits.full;
         let max_bytes = self.unacked_bytes;
         loop {
-            // A full account stays full until the store has deleted the rows, and other queues may
+            // A full share stays full until the store has deleted the rows, and other queues may
             // have filled it. So a copy may always take the place of those that were dropped for it.
             let replaces_others = self.unacked_bytes + bytes <= max_bytes;
             let fits_queue = self.blocked.is_empty() && self.fits_queue(bytes);
@@ -538,7 +538,8 @@ impl OutboundQueue {
         // A client that keeps up does not miss a large message because small ones are ahead of it.
         let fits_size = count == 0 || used + bytes <= max || (used <= max / 2 && self.keeps_up());
         let is_unlimited = !self.limits.is_size_limited && self.persister.is_durable();
-        (fits_size || is_unlimited) && self.may_grow(count)
+        let fits_count = !self.limits.is_count_limited || count < self.limits.messages;
+        (fits_size || is_unlimited) && fits_count
     }
 
     fn append(&mut self, mut copy: MessageCopy) -> JournalToken {

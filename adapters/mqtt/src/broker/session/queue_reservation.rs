@@ -1,30 +1,20 @@
 //! Charges the messages of one queue to a memory budget.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use weida_engine::access::account::{Account, Claim, Priority, Resource};
 
 use super::budget::{
     COPY_BYTES, FREE_BYTES, LARGE_BYTES, MemoryBudget, NewBytes, PayloadReservation, Reader,
-    Reservation, SMALL_BYTES, max_index_bytes,
+    Reservation, SMALL_BYTES,
 };
 use super::journal::Journal;
 use super::message::Message;
 
 /// The approximate memory of a copy that is only in the store, in the indexes of queue and store.
-pub(crate) const INDEX_ENTRY_BYTES: usize = 128;
+pub(super) const INDEX_ENTRY_BYTES: usize = 128;
 /// The approximate size of a stored copy beside the cost of its message.
-const ROW_BYTES: usize = 32;
-
-/// What is left of a limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Room {
-    Ample,
-    /// The limit is near.
-    Low,
-    Exhausted,
-}
+pub(super) const ROW_BYTES: usize = 32;
 
 /// One queue's part of a [`MemoryBudget`].
 #[derive(Debug)]
@@ -33,8 +23,6 @@ pub(crate) struct QueueReservation {
     overhead: Reservation,
     /// Total size of the messages that the queue references.
     pub(super) referenced: usize,
-    /// This queue's part of the budget's `index_bytes`.
-    pub(super) index_bytes: usize,
     /// The number and the size of the copies in the store.
     stored: (usize, usize),
 }
@@ -134,69 +122,14 @@ impl QueueReservation {
         journal: &dyn Journal,
         priority: Priority,
     ) -> bool {
-        self.login_index_room(priority) != Room::Exhausted
-            && self.store_room(bytes, journal, priority) != Room::Exhausted
-    }
-
-    /// Returns the login's memory for the index entry of another stored copy. Its messages in memory
-    /// do not count, because the entry is what lets a message leave the memory.
-    pub(super) fn login_index_room(&self, priority: Priority) -> Room {
         let account = self.account();
-        let room = account.memory_room_without_buffers(priority);
-        if room < INDEX_ENTRY_BYTES {
+        let in_store = account.store_room(|| journal.space(), priority);
+        if account.memory_room_without_buffers(priority) < INDEX_ENTRY_BYTES {
             account.report_shortage(Resource::Memory);
             account.record_memory_refusal(Claim::Delivery);
-            Room::Exhausted
-        } else if room < account.held(Resource::Memory) / 8 {
-            Room::Low
-        } else {
-            Room::Ample
+            return false;
         }
-    }
-
-    /// Returns the room in the login's share of the store for a copy whose message costs `bytes`.
-    pub(super) fn store_room(
-        &self,
-        bytes: usize,
-        journal: &dyn Journal,
-        priority: Priority,
-    ) -> Room {
-        let account = self.account();
-        let mut used = 0;
-        let space = || journal.space().inspect(|space| used = space.bytes);
-        let room = account.store_room(space, priority);
-        if !account.admit(Resource::Store, bytes + ROW_BYTES, room) {
-            Room::Exhausted
-        } else if (room as u64) < used / 16 {
-            Room::Low
-        } else {
-            Room::Ample
-        }
-    }
-
-    /// Records the number of index entries, even above the limit.
-    pub(super) fn set_index_entries(&mut self, entries: usize) {
-        let bytes = entries * INDEX_ENTRY_BYTES;
-        if bytes != self.index_bytes {
-            let total = &self.overhead.budget.shared.index_bytes;
-            total.fetch_add(bytes, Relaxed);
-            total.fetch_sub(self.index_bytes, Relaxed);
-            self.index_bytes = bytes;
-        }
-    }
-
-    /// Returns the room for the index to grow. It must leave half of its size free for other queues.
-    pub(super) fn index_room(&self) -> Room {
-        let budget = &self.overhead.budget.shared;
-        let claimed = budget.index_bytes.load(Relaxed) + self.index_bytes / 2;
-        let max = max_index_bytes(budget.quota.limit());
-        if claimed >= max {
-            Room::Exhausted
-        } else if claimed >= max - max / 8 {
-            Room::Low
-        } else {
-            Room::Ample
-        }
+        account.admit(Resource::Store, bytes + ROW_BYTES, in_store)
     }
 
     /// Reserves memory for a previously accepted copy, ignoring the limit.
@@ -231,7 +164,6 @@ impl QueueReservation {
     /// Releases the per-copy costs of all copies.
     pub(crate) fn clear(&mut self) {
         self.referenced = 0;
-        self.set_index_entries(0);
         self.set_stored(0, 0);
         self.overhead.set(0);
     }
@@ -257,7 +189,6 @@ impl MemoryBudget {
         QueueReservation {
             overhead: self.reservation(),
             referenced: 0,
-            index_bytes: 0,
             stored: (0, 0),
         }
     }

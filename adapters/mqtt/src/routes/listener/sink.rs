@@ -12,13 +12,17 @@
 //! A message that waits for a stalled member of a shared subscription is *set aside* instead: it
 //! stays in the sink, but no longer counts against the route's in-flight limit. Returning it would
 //! block its topic for the other members.
+//!
+//! An offline anonymous session may have been abandoned, so it does not satisfy a message that waits
+//! for a subscriber. Its copy is *deferred* until the message is delivered.
 
 mod copies;
 
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -81,6 +85,8 @@ pub(crate) struct Egress {
     completed: Vec<(DeliveryId, Outcome)>,
     /// Messages that were returned to the route while a slow or stalled subscriber has a copy.
     overdue: FxHashMap<MessageId, OverdueMessage>,
+    /// The deferred copies of the pending messages, oldest first.
+    deferred: Vec<Weak<DeferredCopies>>,
     overdue_check: Option<Pin<Box<Sleep>>>,
     /// Counts this route's requests in the group's table.
     requests: TaskTracker,
@@ -105,7 +111,18 @@ struct PublishedMessage {
     settlement: Option<Arc<Settlement>>,
     /// The store commit that covers all of its copies.
     commit: JournalToken,
+    deferred: Option<Arc<DeferredCopies>>,
     published_at: Instant,
+}
+
+/// The sessions that get a message once it is delivered, by their numbers.
+#[derive(Debug)]
+struct DeferredCopies {
+    /// The message's ordering key.
+    key: u64,
+    is_queued: AtomicBool,
+    message: Arc<Message>,
+    sessions: Vec<u64>,
 }
 
 /// The state of a [`PublishedMessage`] between its return to the route and the retry.
@@ -114,6 +131,7 @@ struct OverdueMessage {
     copies: CopySummary,
     settlement: Arc<Settlement>,
     commit: JournalToken,
+    deferred: Option<Arc<DeferredCopies>>,
     /// The newest message of the same key that was returned with it. The key stays blocked until
     /// that one resolves, so that the route can spool its other messages.
     newest: Arc<Settlement>,
@@ -166,6 +184,7 @@ impl Egress {
             uncommitted: VecDeque::new(),
             completed: Vec::new(),
             overdue: FxHashMap::default(),
+            deferred: Vec::new(),
             overdue_check: None,
             requests: TaskTracker::new(),
             expiry: None,
@@ -470,6 +489,7 @@ impl Egress {
                 copies: overdue.copies,
                 settlement: Some(Arc::clone(&overdue.settlement)),
                 commit: overdue.commit,
+                deferred: overdue.deferred,
                 published_at: now,
             };
             let mut delays = [&overdue.newest, &overdue.settlement].into_iter();
@@ -511,7 +531,13 @@ impl Egress {
         }
         let confirm = route.is_request || route.ack_on != AckOn::Sent;
         let reliable = route.may_resend(&delivery.envelope);
+        self.deferred.retain(|copies| copies.strong_count() > 0);
+        let previous = self.unqueued_of(delivery.key).next_back();
         let mut tracker = FanOutTracker::new(&self.waker, confirm, reliable);
+        if !retained && delivery.envelope.terms.on_unroutable.keeps_message() {
+            let behind = previous.as_ref().map(|copies| copies.sessions.as_slice());
+            tracker.require_subscriber(behind.unwrap_or_default());
+        }
         let mut fan_out = retained || !self.unroutable.contains_key(&topic);
         if let Some(earlier) = earlier {
             let status = earlier.status();
@@ -526,8 +552,19 @@ impl Egress {
             wakes: Some(wakes),
             ..PublishContext::default()
         };
-        let delivered = fan_out.then(|| router.publish(topic.as_bytes(), publication, || message));
+        let share = || Arc::clone(&message);
+        let delivered = fan_out.then(|| router.publish(topic.as_bytes(), publication, share));
         let delivered = delivered.unwrap_or_default();
+        let sessions = tracker.take_deferred();
+        let deferred = (!sessions.is_empty()).then(|| {
+            Arc::new(DeferredCopies {
+                key: delivery.key,
+                is_queued: AtomicBool::new(false),
+                message,
+                sessions,
+            })
+        });
+        self.deferred.extend(deferred.as_ref().map(Arc::downgrade));
         let (placements, settlement) = tracker.finish();
         let commit = commit.max(delivered.commit);
         let published = PublishedMessage {
@@ -545,6 +582,7 @@ impl Egress {
             } else {
                 JournalToken::COMMITTED
             },
+            deferred,
             published_at: now,
         };
         let status = published.status();
@@ -607,10 +645,48 @@ impl Egress {
             }));
         }
         let id = published.delivery.id;
-        match published.commit {
+        match published.commit.max(self.queue_deferred(published)) {
             JournalToken::COMMITTED => self.completed.push((id, outcome)),
             token => self.uncommitted.push_back((token, id, outcome)),
         }
+    }
+
+    /// Returns the deferred copies of a key that have yet to be queued, oldest first.
+    fn unqueued_of(&self, key: u64) -> impl DoubleEndedIterator<Item = Arc<DeferredCopies>> {
+        let pending = self.deferred.iter().filter_map(Weak::upgrade);
+        pending.filter(move |copies| copies.key == key && !copies.is_queued.load(Relaxed))
+    }
+
+    /// Queues the deferred copies of a delivered message, after those of the earlier messages of its key.
+    /// The token commits when they are stored.
+    fn queue_deferred(&self, published: &PublishedMessage) -> JournalToken {
+        let mut commit = JournalToken::COMMITTED;
+        if let Some(own) = &published.deferred {
+            for copies in self.unqueued_of(own.key) {
+                if own.is_queued.load(Relaxed) {
+                    break;
+                }
+                commit = commit.max(self.queue_copies(&copies));
+            }
+        }
+        commit
+    }
+
+    fn queue_copies(&self, deferred: &DeferredCopies) -> JournalToken {
+        deferred.is_queued.store(true, Relaxed);
+        let mut tracker = FanOutTracker::new(&self.waker, true, false);
+        tracker.limit_to(&deferred.sessions);
+        let publication = PublishContext {
+            tracker: Some(&tracker),
+            ..PublishContext::default()
+        };
+        let message = || Arc::clone(&deferred.message);
+        let topic = deferred.message.topic().as_bytes();
+        let queued = self.shared.router.publish(topic, publication, message);
+        let (placements, _) = tracker.finish();
+        let dropped = self.shared.metrics.queue_dropped(QueueFull::DropNewest);
+        dropped.add(placements.full as u64);
+        queued.commit
     }
 
     /// Counts the copies that full queues dropped, for a message that is not retried.
@@ -654,6 +730,7 @@ impl Egress {
             copies: published.copies,
             settlement: Arc::clone(settlement),
             commit: published.commit,
+            deferred: published.deferred.clone(),
             newest: Arc::clone(newest.unwrap_or(settlement)),
         };
         self.overdue.insert(published.delivery.envelope.id, overdue);

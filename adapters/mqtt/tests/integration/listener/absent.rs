@@ -7,14 +7,19 @@ use weida_engine::access::account::Resource;
 use weida_engine::adapter::IncidentKind;
 use weida_engine::config::{Count, Size};
 use weida_engine::store::{Batch, Table};
-use weida_engine::{Component as _, MemoryStore, Principal, Store as _};
+use weida_engine::{
+    AckOn, Component as _, DropCause, MemoryRouteTable, MemoryStore, Outcome, Principal,
+    SourceMode, Store as _,
+};
 use weida_mqtt::broker::store::rows::{SessionRow, decode_row, encode_row};
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::config::{AuthMethod, Config, QueueFull, SessionExpiry};
 use weida_mqtt::testing::message;
 use weida_testkit::wait_for;
 
-use crate::listener::common::{Client, ConnectOptions, Disk, TestServer, advance_clock, allow};
+use crate::listener::common::{
+    Client, ConnectOptions, Disk, TestServer, advance_clock, allow, egress, envelope,
+};
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -52,6 +57,12 @@ async fn visit(server: &TestServer, id: &str, filter: &str) {
 fn has_session(server: &TestServer, id: &str) -> bool {
     let sessions = server.handle.sessions();
     sessions.iter().any(|session| session.client_id == id)
+}
+
+fn evictions(server: &TestServer) -> u64 {
+    let mut incidents = server.handle.incidents().into_iter();
+    let evicted = incidents.find(|incident| incident.kind == IncidentKind::SessionsEvicted);
+    evicted.unwrap().count
 }
 
 async fn receive(client: &mut Client, count: usize) {
@@ -94,9 +105,7 @@ async fn sessions_give_way_in_order_also_after_a_restart() {
     let refused = Client::try_connect(server.addr, options("one-more")).await;
     assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
     assert!(has_session(&server, "ann-recent"));
-    let mut incidents = server.handle.incidents().into_iter();
-    let evicted = incidents.find(|incident| incident.kind == IncidentKind::SessionsEvicted);
-    assert_eq!(evicted.unwrap().count, 6);
+    assert_eq!(evictions(&server), 6);
 }
 
 #[tokio::test]
@@ -157,71 +166,136 @@ async fn absent_sessions_give_way_at_the_filter_limit_of_an_anonymous_listener()
 }
 
 #[tokio::test]
-async fn trickle_of_expiring_messages_does_not_stop_the_eviction() {
+async fn abandoned_queues_lose_their_oldest_messages_to_a_later_absentee() {
     let mut disk = Disk::new();
     disk.0 = Arc::new(MemoryStore::new(1 << 20, 4 << 20));
     let server = TestServer::with_disk(config(), &disk).await;
     visit(&server, "ann", "ticks").await;
+    let tools = ["tool-1", "tool-2", "tool-3"];
+    for id in tools {
+        visit(&server, id, "old").await;
+    }
     visit(&server, "backend", "readings").await;
-    for number in 0..6 {
-        let id = format!("random-{number}");
-        visit(&server, &id, &id).await;
-    }
     let mut device = server.client("device").await;
-    for number in 0..60 {
-        let topic = format!("random-{}", number % 6);
-        device.publish_acked(&topic, &[0; 40_000]).await;
+    // The tools share their payloads, which leave too little for the backend.
+    for number in 0..70 {
+        device.publish_acked("old", &vec![number; 40_000]).await;
     }
-    for _ in 0..60 {
+    assert_eq!(evictions(&server), 0);
+    for _ in 0..35 {
+        // A trickle of expiring messages does not stop the eviction.
         let mut tick = message("ticks", b"1", QoS::AtLeastOnce);
         tick.properties.message.message_expiry_secs = Some(1);
         device.publish_with(tick).await;
         device.puback().await;
-        device.publish_acked("readings", &[0; 40_000]).await;
+        device.publish_acked("readings", &vec![0; 40_000]).await;
         advance_clock(Duration::from_secs(2)).await;
     }
-    assert!(server.metrics.sessions_evicted.get() > 0);
     assert_eq!(server.metrics.queue_dropped(QueueFull::DropNewest).get(), 0);
+    assert!(evictions(&server) > 0);
+
+    // The backend loses nothing to sessions that have been absent for longer.
+    for _ in 0..20 {
+        device.publish_acked("old", &vec![0; 40_000]).await;
+        advance_clock(Duration::from_secs(1)).await;
+    }
+    let mut backend = Client::connect(server.addr, options("backend")).await;
+    receive(&mut backend, 35).await;
+    for id in tools {
+        let mut tool = Client::connect(server.addr, options(id)).await;
+        assert!(tool.session_present());
+        assert!(tool.next_message().await.payload[0] > 0);
+    }
 }
 
 #[tokio::test]
-async fn queues_of_random_client_ids_give_way_in_the_store() {
+async fn anonymous_session_keeps_the_messages_whose_payloads_a_login_holds() {
     let mut disk = Disk::new();
     disk.0 = Arc::new(MemoryStore::new(1 << 20, 4 << 20));
     let server = TestServer::with_disk(config(), &disk).await;
-    visit(&server, "backend", "readings").await;
-    for number in 0..6 {
-        visit(
-            &server,
-            &format!("random-{number}"),
-            &format!("old/{number}"),
-        )
-        .await;
+    for (id, topic) in [
+        ("tool", "a"),
+        ("ann-1", "a"),
+        ("ann-2", "b"),
+        ("backend", "c"),
+    ] {
+        visit(&server, id, topic).await;
     }
     let mut device = server.client("device").await;
-    // Both together exceed the store.
-    for number in 0..60 {
-        let topic = format!("old/{}", number % 6);
-        device.publish_acked(&topic, &[0; 40_000]).await;
-    }
-    assert_eq!(server.metrics.sessions_evicted.get(), 0);
-    for _ in 0..60 {
-        device.publish_acked("readings", &[0; 40_000]).await;
-        advance_clock(Duration::from_secs(1)).await;
-    }
-    assert_eq!(server.metrics.queue_dropped(QueueFull::DropNewest).get(), 0);
-
-    // A session does not give way to its own queue.
-    for _ in 0..20 {
-        device.publish_acked("readings", &[0; 40_000]).await;
-        advance_clock(Duration::from_secs(1)).await;
+    for (topic, count) in [("a", 38), ("b", 38), ("c", 20)] {
+        for _ in 0..count {
+            device.publish_acked(topic, &vec![0; 40_000]).await;
+            advance_clock(Duration::from_secs(1)).await;
+        }
     }
     assert!(server.metrics.queue_dropped(QueueFull::DropNewest).get() > 0);
-    receive(
-        &mut Client::connect(server.addr, options("backend")).await,
-        60,
-    )
-    .await;
+    assert_eq!(evictions(&server), 0);
+}
+
+#[tokio::test]
+async fn queues_of_one_login_leave_memory_for_the_queue_of_another() {
+    let mut config = config();
+    config.limits.session_memory = 1 << 20;
+    let server = TestServer::with_disk(config, &Disk::new()).await;
+    for number in 0..20 {
+        visit(&server, &format!("ann-{number}"), "t").await;
+    }
+    let mut device = server.client("device").await;
+    while server.metrics.queue_dropped(QueueFull::DropNewest).get() == 0 {
+        device.publish_acked("t", &[0; 100]).await;
+    }
+    visit(&server, "backend", "t").await;
+    for _ in 0..300 {
+        device.publish_acked("t", &[0; 100]).await;
+    }
+    let mut backend = Client::connect(server.addr, options("backend")).await;
+    receive(&mut backend, 300).await;
+}
+
+#[tokio::test]
+async fn absent_anonymous_session_takes_a_waiting_message_only_once_it_is_delivered() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_egress("out", 16);
+    let mut config = config();
+    config.egress = vec![egress("out", AckOn::Receipt)];
+    let server = TestServer::start(config, route_table).await;
+    visit(&server, "tool", "cmd/#").await;
+    visit(&server, "member", "$share/tools/cmd/8").await;
+    let mut for_group = envelope("cmd.8", b"");
+    for_group.source_mode = SourceMode::Redelivers;
+    assert_eq!(
+        probe.push(for_group).await,
+        Outcome::Dropped(DropCause::NoSubscriber)
+    );
+    let command = |payload: &[u8]| {
+        let mut command = envelope("cmd.7", payload);
+        command.source_mode = SourceMode::Redelivers;
+        probe.push(command)
+    };
+    let no_subscriber = Outcome::Dropped(DropCause::NoSubscriber);
+    assert_eq!(command(b"early").await, no_subscriber);
+
+    let mut device = server.client("device").await;
+    device.subscribe("cmd/7", QoS::AtLeastOnce).await;
+    let unacknowledged = command(b"lost");
+    device.next_message().await;
+    drop(device);
+    assert_eq!(unacknowledged.await, Outcome::Unavailable);
+
+    let mut device = server.client("device").await;
+    device.subscribe("cmd/7", QoS::AtLeastOnce).await;
+    let delivered = command(b"open");
+    let first = device.next_message().await;
+    // A client that returns meanwhile gets the messages in order.
+    let mut tool = Client::connect(server.addr, options("tool")).await;
+    let _later = command(b"close");
+    let second = device.next_message().await;
+    device.acknowledge(&first).await;
+    device.acknowledge(&second).await;
+    assert_eq!(delivered.await, Outcome::Receipt);
+    for payload in ["open", "close"] {
+        assert_eq!(tool.next_message().await.payload, payload);
+    }
 }
 
 #[tokio::test]

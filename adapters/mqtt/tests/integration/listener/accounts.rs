@@ -232,7 +232,7 @@ async fn retained_messages_of_one_login_leave_room() {
             Resource::Memory,
             5,
         ),
-        (|_| {}, Resource::Store, 18),
+        (|_| {}, Resource::Store, 19),
     ];
     for (limit, resource, expected) in limits {
         let server = TestServer::with_disk(limited(limit), &small_disk()).await;
@@ -246,7 +246,8 @@ async fn retained_messages_of_one_login_leave_room() {
         assert_refused(&server, "ann", resource);
         assert_eq!(thief.retain("t/0", &payload).await, ReasonCode::Success);
         let mut device = log_in(&server, "bob", "device").await;
-        assert_eq!(device.retain("state", &payload).await, ReasonCode::Success);
+        let state = &payload[..90_000];
+        assert_eq!(device.retain("state", state).await, ReasonCode::Success);
     }
 }
 
@@ -272,13 +273,13 @@ async fn fill_queues(server: &TestServer, user: &str, count: u64) {
 async fn queues_of_one_login_leave_room_in_the_store_and_give_way_after_a_ban() {
     let disk = small_disk();
     let server = TestServer::with_disk(config("#"), &disk).await;
-    fill_queues(&server, "ann", 105).await;
+    fill_queues(&server, "ann", 115).await;
     let stored = disk.0.space().unwrap().bytes;
-    assert!((1_650_000..1_800_000).contains(&stored), "{stored}");
-    assert!(server.metrics.queue_messages.get() < 105);
+    assert!((1_850_000..1_930_000).contains(&stored), "{stored}");
+    assert!(server.metrics.queue_messages.get() < 115);
     let mut office = log_in(&server, "ann", "own-office").await;
     let queued = server.metrics.queue_messages.get();
-    office.publish_acked("ann/104", &[0; 10_000]).await;
+    office.publish_acked("ann/114", &[0; 10_000]).await;
     assert_eq!(server.metrics.queue_messages.get(), queued + 1);
     assert_eq!(office.retain("state", b"on").await, ReasonCode::Success);
     assert_refused(&server, "ann", Resource::Store);

@@ -21,7 +21,7 @@ fn mixed_config() -> Config {
     let mut config = password_config();
     let listener = &mut config.listeners[0];
     listener.common.auth.push(AuthMethod::Anonymous);
-    listener.options.anonymous_sessions = true;
+    listener.options.anonymous_sessions = Some(true);
     listener.options.session_expiry_max = Some(SessionExpiry::Never);
     config.acl = vec![
         allow("user:ann", &["#"], &["#"]),

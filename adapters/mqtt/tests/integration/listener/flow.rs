@@ -112,7 +112,7 @@ async fn aliases_do_not_survive_a_reconnect() {
 async fn ordered_acl_rule_keeps_one_message_in_flight() {
     let mut config = config();
     config.acl[0].ordered = true;
-    config.listeners[0].options.anonymous_sessions = true;
+    config.listeners[0].options.anonymous_sessions = Some(true);
     config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
     let server = TestServer::with_config(config).await;
     let options = || ConnectOptions::v5("r").not_clean().expiry(60);

@@ -255,7 +255,7 @@ async fn backlog_stays_with_its_route_when_routes_swap_names() {
 async fn recreated_server_restores_its_sessions() {
     let cx = context(Arc::new(MemoryRouteTable::new()), Some(Disk::new().open()));
     let mut config = config();
-    config.listeners[0].options.anonymous_sessions = true;
+    config.listeners[0].options.anonymous_sessions = Some(true);
     config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
     for expected in [0, 1] {
         let server = TestServer::serve(&config, &cx, None).await;

@@ -420,7 +420,7 @@ async fn wills_that_wait_for_a_full_route_are_bounded() {
         config.fixed.max_finishing_bytes = 1 << 20;
         config.listeners[0].options.session_expiry_max =
             Some(SessionExpiry::After(Duration::from_secs(60)));
-        config.listeners[0].options.anonymous_sessions = true;
+        config.listeners[0].options.anonymous_sessions = Some(true);
         config.ingress = vec![push_route("in", "#")];
         let server = TestServer::start(config, route_table.clone()).await;
         probe.stall();

@@ -231,7 +231,7 @@ async fn a_clamped_expiry_is_announced() {
         );
     }
     let mut config = persistent_config();
-    config.listeners[0].options.anonymous_sessions = false;
+    config.listeners[0].options.anonymous_sessions = Some(false);
     let server = TestServer::with_config(config).await;
     let client = Client::connect(server.addr, ConnectOptions::v5("c").expiry(60)).await;
     let connack = client.connack.unwrap();

@@ -211,7 +211,7 @@ async fn a_request_goes_to_one_of_shared_responders() {
 async fn unacknowledged_message_stays_with_an_offline_member() {
     let mut config = config();
     let listener = &mut config.listeners[0];
-    listener.options.anonymous_sessions = true;
+    listener.options.anonymous_sessions = Some(true);
     listener.options.session_expiry_max = Some(SessionExpiry::Never);
     let server = TestServer::with_config(config).await;
     let persistent = || ConnectOptions::v5("a").not_clean().expiry(60);

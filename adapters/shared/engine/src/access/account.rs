@@ -7,7 +7,7 @@
 //! login's [`Turn`].
 //!
 //! A limit with a fixed total would stop all logins when one has filled it. So a login may hold three
-//! quarters of what the others leave of it, or seven eighths of the store.
+//! quarters of what the others leave of it. The store has [its own rule](crate::store::shares).
 //!
 //! Checking and adding are separate steps. Concurrent clients may exceed a share by one claim each.
 
@@ -28,20 +28,13 @@ pub use self::record_turn::RecordTurn;
 pub use self::uploads::Upload;
 use self::uploads::Uploads;
 use crate::store::StoreSpace;
+use crate::store::shares::Party;
 use crate::{Principal, Untrusted};
 
 /// The bytes that a session may hold with [`Priority::Essential`].
 pub const ESSENTIAL_BYTES: usize = 16 << 10;
 /// The subscriptions that a session may have with [`Priority::Essential`].
 pub const ESSENTIAL_SUBSCRIPTIONS: usize = 16;
-/// A login with fewer bytes in the store is never refused. Others may exceed their shares, for
-/// example after the limit was lowered.
-const MIN_STORE_BYTES: usize = 64 << 10;
-/// The part of the store that sessions can fill. Beyond it, the store itself refuses their writes.
-const USABLE_STORE_PERCENT: u64 = 96;
-/// A login leaves only an eighth of the store. Its longest queues stop at 70%, and the rest of its
-/// share is for its other devices.
-const STORE_PARTS: usize = 8;
 /// The most logins that are remembered as refused, and as short of room.
 const MAX_REPORTED: usize = 16;
 /// How long a refusal is reported.
@@ -157,15 +150,10 @@ impl Claim {
 /// Returns how much a login may add to its `own` part of the `used` part of `limit`.
 #[must_use]
 pub fn room(own: usize, used: usize, limit: usize, priority: Priority) -> usize {
-    room_leaving(4, own, used, limit, priority)
-}
-
-/// Like [`room`], if a normal claim leaves one of `parts` free, and an essential one half of that.
-fn room_leaving(parts: usize, own: usize, used: usize, limit: usize, priority: Priority) -> usize {
     let left = limit.saturating_sub(used.saturating_sub(own));
     let kept = match priority {
-        Priority::Normal => left.div_ceil(parts),
-        Priority::Essential | Priority::Resume => left / (2 * parts),
+        Priority::Normal => left.div_ceil(4),
+        Priority::Essential | Priority::Resume => left / 8,
     };
     // A limit of one is not divided.
     let share = (left - kept).max(left.min(1));
@@ -451,30 +439,18 @@ impl Account {
         login
     }
 
-    /// Returns how many bytes the login may add to the store. Spools and queues count like other
-    /// logins. A full store sets no bound here, because it refuses the sender, which then keeps its
-    /// message.
+    /// Returns how many bytes the login may add to the store, by [`StoreSpace::available_to`].
     pub fn store_room(
         &self,
         space: impl FnOnce() -> Option<StoreSpace>,
         priority: Priority,
     ) -> usize {
-        let own = self.held(Resource::Store);
-        if own < MIN_STORE_BYTES {
-            return usize::MAX;
-        }
-        let Some(space) = space() else {
-            return usize::MAX;
+        let login = Party::Login {
+            held: self.held(Resource::Store) as u64,
+            is_essential: priority != Priority::Normal,
         };
-        let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let on_disk = space.bytes.saturating_add(space.available_disk_bytes);
-        let limit = size(on_disk.min(space.max_bytes) / 100 * USABLE_STORE_PERCENT);
-        let used = size(space.bytes);
-        if used >= limit {
-            return usize::MAX;
-        }
-        // Each copy of a message is charged in full, although the store has its payload once.
-        room_leaving(STORE_PARTS, own.min(used), used, limit, priority)
+        let bytes = space().map_or(u64::MAX, |space| space.available_to(login));
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// Returns whether `amount` fits into `room`, for a holder that cannot make room itself. Records
@@ -523,6 +499,11 @@ impl Account {
         {
             self.accounts.became_short.notify_one();
         }
+    }
+
+    /// Ends the wait of [`Accounts::next_shortages`], for a holder that keeps the details itself.
+    pub fn request_eviction(&self) {
+        self.accounts.became_short.notify_one();
     }
 
     /// Calls [`Accounts::record_refusal`] for this login.
@@ -685,6 +666,6 @@ mod tests {
             };
             account.store_room(|| Some(space), Priority::Normal)
         };
-        assert_eq!([20, 840, 960].map(room), [820, 0, usize::MAX]);
+        assert_eq!([20, 920, 960].map(room), [900, 0, usize::MAX]);
     }
 }

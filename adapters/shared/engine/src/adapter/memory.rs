@@ -306,10 +306,13 @@ impl RouteStore for MemoryRouteStore {
         }
     }
 
-    fn free_spool_bytes(&self) -> u64 {
+    fn share_for_adopted(&self, held: u64) -> u64 {
         let rows = self.rows.lock().len();
         let max_rows = *self.max_rows.lock();
-        max_rows.map_or(u64::MAX, |max| max.saturating_sub(rows) as u64 * ROW_BYTES)
+        max_rows.map_or(u64::MAX, |max| {
+            let free = max.saturating_sub(rows) as u64 * ROW_BYTES;
+            held.midpoint(free)
+        })
     }
 
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {

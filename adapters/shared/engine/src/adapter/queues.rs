@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::engine::{RouteStore, SpoolContents};
-use crate::store::Batch;
+use crate::store::{Batch, Claims, StoreSpace};
 use crate::{BoxFuture, StoreError};
 
 /// A queue, a path with durable subscriptions, or one such subscription.
@@ -119,8 +119,11 @@ pub trait QueueStorage: Send + Sync + fmt::Debug {
     /// Returns whether the store survives a restart.
     fn is_durable(&self) -> bool;
 
-    /// Returns the size of the whole store and the size that it can reach, in bytes, if known.
-    fn store_usage(&self) -> Option<(u64, u64)>;
+    /// Returns the size and the limits of the whole store, if they are known.
+    fn store_space(&self) -> Option<StoreSpace>;
+
+    /// See [`Store::claims`](crate::Store::claims).
+    fn claims(&self) -> Option<Arc<Claims>>;
 
     /// Sets the messages that are in the store without a running queue.
     fn set_orphaned(&self, contents: SpoolContents);

@@ -183,7 +183,8 @@ pub enum ClientAuth {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct Limits {
-    /// The largest payload of routes and listeners that set no limit of their own.
+    /// The largest payload of routes and listeners that set no limit of their own. Without this key,
+    /// a route from MQTT takes up to 16 MiB if its share of memory allows.
     #[default(Size::new(MIB))]
     pub max_message_bytes: Size<KIB, { 255 * MIB }>,
     /// The most sessions of all listeners. The default is lower if the open-file limit requires it.

@@ -29,8 +29,9 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
         let _: u64 = bytes;
     }
 
-    /// Returns how many more bytes the spool can take, within its share of the store.
-    fn free_spool_bytes(&self) -> u64;
+    /// Records that the written rows of messages that are [kept while there is room](crate::Keeps::WhileRoom)
+    /// take `held` bytes. Returns how many they may take, within their share of the store.
+    fn share_for_adopted(&self, held: u64) -> u64;
 
     /// Writes rows and syncs them. After an error, all or none of them may exist.
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()>;

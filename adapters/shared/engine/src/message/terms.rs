@@ -104,8 +104,8 @@ pub enum Keeps {
     /// Those whose sender relies on the route.
     Acknowledged,
     /// Also those that have arrived without an acknowledgement, from a source with this maximum wait.
-    /// They never hold up the others: they are a sender of their own, they take at most half of the
-    /// route's room in the spool, and their dead letters are evicted first.
+    /// They never hold up the others: they are a sender of their own, they take at most half of what
+    /// everything else leaves of the store, and their dead letters are evicted first.
     WhileRoom(MaxWait),
     /// Also those that have arrived without an acknowledgement, exactly like the others.
     All,

@@ -3,13 +3,15 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use weida_broker::{Codec, Queue, QueueLimits, ReadBudget};
 use weida_engine::RouteId;
+use weida_engine::store::shares::{Absentee, Owner, evictions};
+use weida_engine::store::{ClaimReceiver, Claims, StoreSpace};
 
-use super::stalled::{FULL_PERCENT, ROW_OVERHEAD};
+use super::stalled::ROW_OVERHEAD;
 
 /// The parts of `limits.memory_high` for the indexes of all queues, for the messages that they have
 /// read for their consumers, and for their caches.
@@ -26,8 +28,6 @@ const DEAD_LETTER_BYTES: u64 = 8 << 20;
 const MAX_READS: usize = 8;
 /// The most subscriptions that one check evicts.
 const MAX_EVICTIONS: usize = 16;
-/// Freeing less does not help a store that is limited by its disk.
-const MIN_DISK_RELIEF_BYTES: u64 = 8 << 20;
 
 /// The memory that all queues share.
 pub(super) struct QueueMemory {
@@ -37,8 +37,8 @@ pub(super) struct QueueMemory {
     deliveries: ReadBudget,
     /// A route whose dead-letter queue is full may wait, which must not stop the other routes.
     dead_letters: HashMap<RouteId, ReadBudget>,
-    /// The largest capacity that the store has had, which is its limit unless the disk was short.
-    peak_capacity: AtomicU64,
+    /// The claims on the store since the last division.
+    claims: Mutex<Option<ClaimReceiver>>,
 }
 
 impl Default for QueueMemory {
@@ -48,7 +48,7 @@ impl Default for QueueMemory {
             reads: Arc::new(Semaphore::new(MAX_READS)),
             deliveries: ReadBudget::default(),
             dead_letters: HashMap::new(),
-            peak_capacity: AtomicU64::new(0),
+            claims: Mutex::default(),
         }
     }
 }
@@ -79,9 +79,13 @@ impl QueueMemory {
         queue.set_read_budgets(self.deliveries.clone(), dead_letters.clone());
     }
 
-    /// Limits the indexes of `queues`, and makes room if they or the store are full. The store has
-    /// `used` of `capacity` bytes.
-    pub(super) fn divide(&self, queues: &[&Queue<impl Codec>], used: u64, capacity: u64) {
+    /// Limits the indexes of `queues`, and makes room if they are full or another party needs the store.
+    pub(super) fn divide(
+        &self,
+        queues: &[&Queue<impl Codec>],
+        space: StoreSpace,
+        claims: Option<&Claims>,
+    ) {
         // An operator who has raised `max_messages` has decided on that queue's memory.
         let default_messages = QueueLimits::default().max_messages;
         let mut counts = Vec::new();
@@ -100,25 +104,41 @@ impl QueueMemory {
             queue.limit_index(max_messages);
             is_index_full |= messages >= max_messages;
         }
-        if self.can_relieve_store(queues, used, capacity) {
+        if self.is_store_needed(queues, space, claims) {
             evict_longest_absent(queues);
         } else if is_index_full {
             evict_longest_absent(&Vec::from_iter(counts.iter().map(|(queue, _)| *queue)));
         }
     }
 
-    /// Returns whether the store is full, and evictions would make a difference.
-    fn can_relieve_store(&self, queues: &[&Queue<impl Codec>], used: u64, capacity: u64) -> bool {
-        let peak = self.peak_capacity.fetch_max(capacity, Relaxed);
-        // The store's own users stop before its capacity. Otherwise the limit was lowered, or
-        // another program has filled the disk and would take whatever is freed.
-        if used <= capacity / 100 * FULL_PERCENT || used >= capacity {
+    /// Returns whether abandoned subscriptions must give way to a claim on the store.
+    fn is_store_needed(
+        &self,
+        queues: &[&Queue<impl Codec>],
+        space: StoreSpace,
+        claims: Option<&Claims>,
+    ) -> bool {
+        let Some(claims) = claims else {
             return false;
-        }
-        // On a crowded disk the store can be tiny, and a part of it makes no difference.
-        let relief = (capacity / 100).max(MIN_DISK_RELIEF_BYTES.min(peak / 100));
-        let held: u64 = queues.iter().map(|queue| queue.evictable_bytes()).sum();
-        held >= relief
+        };
+        let absentees = Vec::from_iter(queues.iter().filter_map(|queue| {
+            let absent_for = queue.evictable_absence()?;
+            let held = queue.evictable_bytes();
+            Some(Absentee {
+                owner: Owner::Login,
+                absent_for,
+                held,
+                gain: held,
+            })
+        }));
+        let gain: u64 = absentees.iter().map(|absentee| absentee.gain).sum();
+        claims.set_has_abandoned_subscriptions(gain > 0 && gain >= space.min_gain());
+        let mut receiver = self.claims.lock();
+        let arrived = receiver
+            .get_or_insert_with(|| claims.subscribe())
+            .take_all();
+        let mut needs = arrived.into_iter().filter_map(|claim| space.need(claim));
+        claims.observe(space) && needs.any(|need| !evictions(need, &absentees).is_empty())
     }
 }
 
@@ -154,8 +174,17 @@ mod tests {
     use tokio_util::sync::CancellationToken;
     use weida::Fingerprint;
     use weida_broker::{LocalConsumer, MemoryStore, Message, QueueKind};
+    use weida_engine::store::shares::{Claim, Party};
 
     use super::*;
+
+    const fn space(bytes: u64, max_bytes: u64) -> StoreSpace {
+        StoreSpace {
+            bytes,
+            max_bytes,
+            available_disk_bytes: u64::MAX,
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn full_store_evicts_the_longest_absent_subscription_of_any_queue() {
@@ -181,28 +210,27 @@ mod tests {
             sleep(Duration::from_secs(2)).await;
         }
         let queues = Vec::from_iter(queues.iter().map(|queue| &**queue));
-        // Another program fills the disk, the limit is lowered, and the messages are too few.
         let memory = QueueMemory::default();
-        for (used, capacity) in [
-            (90, 1 << 30),
-            (90, 100),
-            (90, 90),
-            (90, 50),
-            (90 << 20, 100 << 20),
+        let claims = Claims::default();
+        memory.divide(&queues, space(90, 100), Some(&claims));
+        assert!(claims.has_abandoned_subscriptions());
+        // The store has space, and then its limit is raised and lowered.
+        for (held, used, capacity, expected) in [
+            (1, 80, 100, [1, 1, 1]),
+            (1, 200, 1 << 30, [1, 1, 1]),
+            (1, 97, 100, [1, 1, 1]),
+            (1, 98, 100, [1, 1, 0]),
+            (1, 98, 100, [1, 0, 0]),
+            (1, 98, 100, [1, 0, 0]),
         ] {
-            memory.divide(&queues, used, capacity);
-            assert!(queues.iter().all(|queue| queue.subscription_count() == 1));
-        }
-        QueueMemory::default().divide(&queues, 100, 100);
-        for (used, expected) in [
-            (80, [1, 1, 1]),
-            (90, [1, 1, 0]),
-            (90, [1, 0, 0]),
-            (90, [1, 0, 0]),
-        ] {
-            QueueMemory::default().divide(&queues, used, 100);
-            let counts = Vec::from_iter(queues.iter().map(|queue| queue.subscription_count()));
-            assert_eq!(counts, expected);
+            let spool = Party::Backlog { held };
+            claims.send(Claim::of_present(spool));
+            // A claim counts once.
+            for _ in 0..2 {
+                memory.divide(&queues, space(used, capacity), Some(&claims));
+                let counts = Vec::from_iter(queues.iter().map(|queue| queue.subscription_count()));
+                assert_eq!(counts, expected);
+            }
         }
     }
 
@@ -241,7 +269,7 @@ mod tests {
         let queues = Vec::from_iter(queues.iter().map(|queue| &**queue));
         let mut memory = QueueMemory::default();
         memory.configure(Some(1), |_| true);
-        memory.divide(&queues, 0, 100);
+        memory.divide(&queues, space(0, 100), None);
         let counts = Vec::from_iter(queues.iter().map(|queue| queue.subscription_count()));
         assert_eq!(counts, [1, 0]);
     }

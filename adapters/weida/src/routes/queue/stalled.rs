@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
+use weida_engine::store::StoreSpace;
+use weida_engine::store::shares::fair_share;
+
 /// How long a site may make no progress before its full queue gives way.
 const STALLED_AFTER: Duration = Duration::from_mins(1);
 /// The same for a site without a connection while the store is full, which stops all sites.
 const ABSENT_AFTER: Duration = Duration::from_secs(10);
-/// The part of the store from which large queues and spools can hardly grow.
-pub(super) const FULL_PERCENT: u64 = 85;
-/// The part of the store that the queues of stalled sites share.
-const STALLED_PERCENT: u64 = 75;
 /// The part of `limits.memory_high` that the indexes of those queues share.
 const INDEX_PERCENT: u64 = 25;
 /// The size that a stored message has besides its payload, topic and headers. Its entry in the
@@ -35,15 +34,13 @@ impl SiteQueue {
     }
 }
 
-/// Returns the argument of [`give_way`](weida_broker::Queue::give_way) for each queue, in a store
-/// that has `used` of `capacity` bytes.
+/// Returns the argument of [`give_way`](weida_broker::Queue::give_way) for each queue.
 pub(super) fn limits(
     queues: &[SiteQueue],
-    used: u64,
-    capacity: u64,
+    space: StoreSpace,
     memory_high: Option<u64>,
 ) -> Vec<Option<u64>> {
-    let is_store_full = used > capacity / 100 * FULL_PERCENT;
+    let is_store_full = space.is_crowded();
     let is_stalled = |queue: &SiteQueue| {
         let is_in_the_way = is_store_full && queue.absent_for >= ABSENT_AFTER;
         queue.stalled_for
@@ -58,7 +55,7 @@ pub(super) fn limits(
     let index_bytes = memory_high.unwrap_or(u64::MAX) / 100 * INDEX_PERCENT;
     let max_messages = fair_share(counts, index_bytes / ROW_OVERHEAD);
     let sizes = stalled.map(SiteQueue::stored_bytes).collect();
-    let share = fair_share(sizes, capacity / 100 * STALLED_PERCENT);
+    let share = fair_share(sizes, space.limit_for_absent());
     let limit = |queue: &SiteQueue| {
         let counted = queue.bytes as f64 / queue.stored_bytes().max(1) as f64;
         let mean_size = queue.bytes.div_ceil(queue.messages.max(1));
@@ -76,23 +73,17 @@ pub(super) fn limits(
         .collect()
 }
 
-/// Returns the size to which the largest of `sizes` can grow, or must shrink, for all to fill `room`.
-fn fair_share(mut sizes: Vec<u64>, mut room: u64) -> u64 {
-    sizes.sort_unstable();
-    let mut others = sizes.len() as u64;
-    for size in sizes {
-        if others == 1 || size > room / others {
-            return room / others;
-        }
-        room -= size;
-        others -= 1;
-    }
-    room
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const fn space(bytes: u64, max_bytes: u64) -> StoreSpace {
+        StoreSpace {
+            bytes,
+            max_bytes,
+            available_disk_bytes: u64::MAX,
+        }
+    }
 
     fn queue(bytes: u64, seconds: u64, has_consumer: bool) -> SiteQueue {
         SiteQueue {
@@ -113,8 +104,8 @@ mod tests {
             queue(10, 59, false),
         ];
         assert_eq!(
-            limits(&queues, 820, 1000, None),
-            [Some(350), Some(350), Some(350), None]
+            limits(&queues, space(820, 1000), None),
+            [Some(355), Some(355), Some(355), None]
         );
     }
 
@@ -125,7 +116,7 @@ mod tests {
             ..queue(10 * messages, 60, false)
         });
         let memory = Some(4 * 1000 * ROW_OVERHEAD);
-        assert_eq!(limits(&queues, 0, 1 << 30, memory), [Some(5000); 2]);
+        assert_eq!(limits(&queues, space(0, 1 << 30), memory), [Some(5000); 2]);
     }
 
     #[test]
@@ -134,7 +125,7 @@ mod tests {
             absent_for: Duration::from_secs(2),
             ..queue(160, 30, false)
         };
-        assert_eq!(limits(&[reconnecting], 920, 1000, None), [None]);
+        assert_eq!(limits(&[reconnecting], space(920, 1000), None), [None]);
     }
 
     #[test]
@@ -148,6 +139,9 @@ mod tests {
             is_refusing: true,
             ..queue
         });
-        assert_eq!(limits(&queues, 920, 1000, None), [Some(150), None, None]);
+        assert_eq!(
+            limits(&queues, space(920, 1000), None),
+            [Some(150), None, None]
+        );
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of the division of the store. Each store has room for 200 rows.
 
+use weida_engine::store::shares::Party;
+
 use super::*;
 use crate::storage::route_store::{MIN_FULL_DURATION, ScopedStore, StoreLimit};
 
@@ -66,6 +68,20 @@ async fn no_other_party_takes_everything_from_the_spools() {
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn spool_claims_storage_only_while_it_grows_in_a_crowded_store() {
+    with_each_engine(async |store| {
+        let mut claims = store.claims().unwrap().subscribe();
+        fill(store, b'P', 1).await;
+        let first = claims.take_all()[0];
+        assert_eq!(first.party, Party::Backlog { held: 170_000 });
+        let removal = store.delete(key(b'P', 1, 0).into());
+        removal.await.unwrap().await.unwrap();
+        assert_eq!(claims.take_all(), []);
+    })
+    .await;
 }
 
 /// A cluster merges the batches of all parties.

@@ -224,8 +224,14 @@ impl ShareGroup {
     ) -> (Dispatch, JournalToken) {
         let recipient = Recipient::SharedGroup;
         let qos0 = message.publish().qos == QoS::AtMostOnce;
+        let counts = |member: &&Subscription| {
+            !tracker.requires_subscriber() || member.session.outbound().counts_as_subscriber()
+        };
+        if !state.members.iter().any(|member| counts(&member)) {
+            return (Dispatch::NoMember, JournalToken::COMMITTED);
+        }
         // Only a persistent member ensures that a stored message is delivered.
-        let mut members = state.members.iter();
+        let mut members = state.members.iter().filter(counts);
         let outcome = match qos0 {
             false if members.any(|member| member.session.is_persistent()) => QueueOutcome::Stored,
             false if tracker.confirm => QueueOutcome::Confirming,

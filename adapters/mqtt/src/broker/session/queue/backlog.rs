@@ -136,6 +136,13 @@ impl Backlog {
         self.back.free_if_empty();
     }
 
+    /// Returns the memory of removed entries, if they were many.
+    pub(super) fn release_unused(&mut self) {
+        if self.stored.capacity() - self.stored.len() > self.stored.len() / 4 {
+            self.stored.shrink_to_fit();
+        }
+    }
+
     pub(super) fn push_back(&mut self, entry: BacklogEntry) {
         let all_in_memory = self.stored.is_empty() && self.back.is_empty();
         match entry {
@@ -227,6 +234,16 @@ impl Backlog {
         front
             .chain(stored)
             .chain(self.back.take().into_iter().map(BacklogEntry::InMemory))
+    }
+
+    /// Returns the cost of each entry, and its location once it is written.
+    pub(super) fn contents(&self) -> impl Iterator<Item = (usize, Option<ContentLocation>)> {
+        let stored = self
+            .stored
+            .iter()
+            .map(|copy| (copy.cost, Some(copy.content)));
+        let in_memory = self.in_memory().map(|copy| &copy.message);
+        stored.chain(in_memory.map(|message| (message.cost(), message.stored())))
     }
 
     pub(super) fn in_memory(&self) -> impl Iterator<Item = &MessageCopy> {

@@ -1,26 +1,17 @@
 //! Decides whether the queue of a stored session has room in the store and in memory.
 //!
-//! By default such a queue has no limit of its own. The longest queues therefore count as full
-//! first, while there is room for the others. All queues of a login are full when its account is.
-//! A little earlier, a queue reports a [`Shortage`], so that absent sessions can give way in time.
+//! By default such a queue has no limit of its own, and gets what [`shares`] leaves it of its login's
+//! share. Shortly before it is full, it reports a [`Shortage`], so that absent sessions can give way.
 
-use weida_engine::access::account::{Priority, Resource};
+use weida_engine::access::account::{Claim, Priority, Resource};
+use weida_engine::metrics::LossCause;
+use weida_engine::store::shares::{self, Need, Party};
 
-use super::OutboundQueue;
+use super::{ClientState, OutboundQueue};
 use crate::broker::session::FREE_BYTES;
-use crate::broker::session::queue_reservation::Room;
+use crate::broker::session::message::ContentLocation;
+use crate::broker::session::queue_reservation::{INDEX_ENTRY_BYTES, ROW_BYTES};
 
-/// With less of the store free, it refuses the messages of sessions itself.
-const FULL_PERCENT: u64 = 4;
-/// The part of the store that every absent client leaves free.
-const MIN_FREE_PERCENT: u64 = 5;
-/// The part of the store that the longest queues leave free.
-const MAX_FREE_PERCENT: u64 = 30;
-/// The part of the store by which a shortage is reported early.
-const LOW_PERCENT: u64 = 3;
-/// The free room is divided among at most this many absent clients, because most of a large fleet
-/// have nothing queued.
-const MAX_SHARES: u64 = 32;
 /// The stored copies that a client that reads may have although its login has no memory.
 const MIN_READER_COPIES: usize = 16;
 
@@ -29,115 +20,148 @@ const MIN_READER_COPIES: usize = 16;
 pub(crate) enum Shortage {
     /// Room in the store.
     Store,
-    /// The memory of its login.
+    /// Memory for its index.
     Memory,
-    /// The memory for the indexes of long queues.
-    Index,
+}
+
+impl Shortage {
+    /// Returns how much of it a number of stored copies take, whose messages cost `bytes`.
+    pub(crate) const fn size_of(self, copies: usize, bytes: usize) -> u64 {
+        match self {
+            Self::Store => (bytes + copies * ROW_BYTES) as u64,
+            Self::Memory => (copies * INDEX_ENTRY_BYTES) as u64,
+        }
+    }
 }
 
 impl OutboundQueue {
-    /// Returns what the queue has run short of since the last call.
-    pub(crate) fn take_shortage(&self) -> Option<Shortage> {
-        self.shortage.take()
+    /// Returns what the queue has run short of since the last call, and the cost of its new message.
+    pub(crate) fn take_shortage(&self) -> Option<(Shortage, usize)> {
+        let (shortage, bytes) = self.shortage.take()?;
+        Some((shortage, bytes as usize))
     }
 
-    /// Returns the queue's part of the memory for the indexes of long queues.
-    pub(in crate::broker::session) const fn index_bytes(&self) -> usize {
-        self.reservation.index_bytes
+    /// Returns the approximate bytes of the store or of memory that the stored copies take.
+    pub(crate) fn held(&self, shortage: Shortage) -> u64 {
+        if self.persister.is_durable() {
+            shortage.size_of(self.unacked, self.unacked_bytes)
+        } else {
+            0
+        }
     }
 
-    /// Returns whether `room` is enough. Unless it is ample, asks other sessions to give way.
-    fn check_room(&self, room: Room, shortage: Shortage) -> bool {
-        if room != Room::Ample {
-            self.shortage.set(Some(shortage));
-            self.reservation.account().report_shortage(match shortage {
-                Shortage::Store => Resource::Store,
-                Shortage::Memory | Shortage::Index => Resource::Memory,
-            });
+    /// Returns the queue as a user of the store, with another copy of `bytes`.
+    pub(crate) fn party(&self, bytes: usize) -> Party {
+        Party::Session {
+            held: Shortage::Store.size_of(self.unacked + 1, self.unacked_bytes + bytes),
+            login: self.reservation.account().held(Resource::Store) as u64,
+            is_essential: self.is_essential(bytes),
         }
-        room != Room::Exhausted
     }
 
-    /// Returns whether a queue of `count` copies may take another one, within its byte limit.
-    pub(super) fn may_grow(&self, count: usize) -> bool {
-        let is_short = count < self.limits.messages;
-        if self.limits.is_count_limited && !is_short {
-            return false;
-        }
-        if !self.persister.is_durable() || count == 0 {
-            return true;
-        }
-        let is_small = self.limits.is_size_limited || self.unacked_bytes <= self.limits.bytes;
-        if is_short && is_small && (self.limits.is_count_limited || self.is_responsive()) {
-            return true;
-        }
-        (is_short || self.check_room(self.reservation.index_room(), Shortage::Index))
-            && self.check_room(self.share_of_store(is_short), Shortage::Store)
+    /// Returns the need for memory, if the index will soon be full.
+    pub(crate) fn memory_need(&self, bytes: usize) -> Option<Need> {
+        let account = self.reservation.account();
+        let all = account
+            .held(Resource::Memory)
+            .saturating_add(account.free_memory());
+        let held = Shortage::Memory.size_of(self.unacked + 1, 0);
+        Need::new(
+            self.memory_available(bytes),
+            held,
+            shares::margin(all as u64),
+        )
     }
 
-    /// Returns whether the login's account has room for a copy of `bytes`.
+    /// The long queues of other devices must not cost a sleeping one its first commands.
+    fn is_essential(&self, bytes: usize) -> bool {
+        let is_flowing = self.unacked < self.limits.messages && self.is_responsive();
+        is_flowing || self.unacked_bytes + bytes <= FREE_BYTES
+    }
+
+    /// Returns the bytes by which the index may grow. The login's messages in memory do not count,
+    /// because an entry is what lets a message leave the memory.
+    fn memory_available(&self, bytes: usize) -> u64 {
+        let account = self.reservation.account();
+        if self.is_responsive() && self.unacked < MIN_READER_COPIES {
+            u64::MAX
+        } else if self.is_essential(bytes) {
+            account.memory_room_without_buffers(Priority::Essential) as u64
+        } else {
+            let for_login = account.memory_room_without_buffers(Priority::Normal);
+            shares::memory_available(for_login as u64, self.held(Shortage::Memory))
+        }
+    }
+
+    /// Returns whether the queue's share of the store and of memory has room for a copy of `bytes`.
     pub(super) fn fits_account(&self, bytes: usize) -> bool {
         if !self.persister.is_durable() {
             return true;
         }
-        let is_flowing = self.unacked < self.limits.messages && self.is_responsive();
-        // The long queues of other devices must not cost a sleeping one its first commands.
-        let priority = if is_flowing || self.unacked_bytes + bytes <= FREE_BYTES {
-            Priority::Essential
-        } else {
-            Priority::Normal
-        };
-        let journal = &**self.persister.journal();
-        let has_memory = |priority| {
-            self.check_room(
-                self.reservation.login_index_room(priority),
-                Shortage::Memory,
-            )
-        };
-        let has_memory = if self.is_responsive() {
-            self.unacked < MIN_READER_COPIES || has_memory(Priority::Essential)
-        } else {
-            has_memory(priority)
-        };
-        let in_store = || self.reservation.store_room(bytes, journal, priority);
-        has_memory && self.check_room(in_store(), Shortage::Store)
-    }
-
-    /// Returns what is left of the queue's share of the store's free room.
-    fn share_of_store(&self, is_short: bool) -> Room {
+        let account = self.reservation.account();
+        if self.memory_need(bytes).is_some() {
+            self.report(Shortage::Memory, bytes);
+            if self.memory_available(bytes) < Shortage::Memory.size_of(1, bytes) {
+                account.record_memory_refusal(Claim::Delivery);
+                return false;
+            }
+        }
         let Some(space) = self.persister.journal().space() else {
-            return Room::Ample;
+            return true;
         };
-        let below_limit = space.max_bytes.saturating_sub(space.bytes);
-        let free = below_limit.min(space.available_disk_bytes);
-        let percent = (space.bytes + free) / 100;
-        // Other backlogs have used the room, and must not cost this queue its messages.
-        if is_short && (self.unacked_bytes as u64) < percent {
-            return Room::Ample;
+        let party = self.party(bytes);
+        let claim = shares::Claim::of_present(party);
+        if space.need(claim).is_some() {
+            self.report(Shortage::Store, bytes);
         }
-        let shares = self.metrics.sessions_offline.get().clamp(1, MAX_SHARES);
-        let for_others = MIN_FREE_PERCENT * percent + self.unacked_bytes as u64 * shares;
-        // A full store refuses the publisher, which then keeps its message.
-        let crowded = FULL_PERCENT * percent..for_others.min(MAX_FREE_PERCENT * percent);
-        if crowded.contains(&free) {
-            Room::Exhausted
-        } else if free < crowded.end + LOW_PERCENT * percent {
-            Room::Low
-        } else {
-            Room::Ample
+        let fits = space.available_to(party) >= Shortage::Store.size_of(1, bytes);
+        if !fits {
+            account.record_refusal(Resource::Store);
+        }
+        fits
+    }
+
+    fn report(&self, shortage: Shortage, bytes: usize) {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        if self.shortage.replace(Some((shortage, bytes))).is_none() {
+            self.reservation.account().request_eviction();
         }
     }
 
-    /// Charges the login for the stored copies, and the index for those beyond the length that every
-    /// queue may have.
+    /// Drops the oldest unsent copies of an offline client until they amount to `bytes` of what is
+    /// short. Returns their number.
+    pub(crate) fn give_way(&mut self, shortage: Shortage, bytes: u64) -> u64 {
+        let limit = self.held(shortage).saturating_sub(bytes);
+        let mut dropped = 0;
+        while self.client == ClientState::Offline
+            && self.held(shortage) > limit
+            && let Some(oldest) = self.unsent.remove_first_from(self.sent_below)
+        {
+            if let Some(version) = oldest.retained_version() {
+                self.miss_version(version);
+            }
+            self.discard(oldest);
+            dropped += 1;
+        }
+        self.unsent.release_unused();
+        self.metrics.count_lost(LossCause::SessionEnded, dropped);
+        self.update_gauges();
+        dropped
+    }
+
+    /// Returns the cost of each unsent copy, and the ID of its payload's row if others may share that.
+    pub(crate) fn payloads(&self) -> impl Iterator<Item = (usize, Option<u64>)> {
+        self.unsent.contents().map(|(cost, content)| match content {
+            Some(ContentLocation::Shared(body)) => (cost, Some(body)),
+            Some(ContentLocation::Inline) | None => (cost, None),
+        })
+    }
+
+    /// Charges the login for the stored copies.
     pub(super) fn update_stored_usage(&mut self) {
         if self.persister.is_durable() {
             self.reservation
                 .set_stored(self.unacked, self.unacked_bytes);
-        }
-        if self.persister.is_durable() && !self.limits.is_count_limited {
-            let entries = self.unacked.saturating_sub(self.limits.messages);
-            self.reservation.set_index_entries(entries);
         }
     }
 }

@@ -29,6 +29,9 @@ impl OutboundQueue {
             self.is_route_waiting = true;
             return PushResult::DROPPED;
         }
+        if tracker.defers(recipient, || self.counts_as_subscriber()) {
+            return PushResult::DROPPED;
+        }
         let placement = match qos0 {
             false if persistent => QueueOutcome::Stored,
             false if tracker.confirm => QueueOutcome::Confirming,
@@ -113,6 +116,14 @@ impl OutboundQueue {
             },
             commit,
         )
+    }
+
+    /// Returns whether the session satisfies a message that waits for a subscriber. If not, the client's
+    /// return ends that wait.
+    pub(crate) fn counts_as_subscriber(&mut self) -> bool {
+        let counts = self.client == ClientState::Online || self.limits.counts_while_offline;
+        self.is_route_waiting |= !counts;
+        counts
     }
 
     /// Returns whether a client is connected and makes progress.

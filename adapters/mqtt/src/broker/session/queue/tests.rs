@@ -1,10 +1,14 @@
 //! Tests of the outbound queue's limits and overflow policies.
 
+use weida_engine::Principal;
+use weida_engine::access::account::Accounts;
 use weida_engine::metrics::{LossCause, MESSAGES_LOST, MetricsScope};
 use weida_engine::store::StoreSpace;
 
 use super::*;
+use crate::broker::quota::Quota;
 use crate::broker::router::test_message;
+use crate::broker::session::SharedBudget;
 use crate::broker::session::message::{ContentLocation, Message};
 use crate::broker::session::{FREE_BYTES, Journal, MemoryBudget};
 
@@ -516,7 +520,10 @@ impl Journal for SizedJournal {
 
 /// Returns the stored queues of absent clients that share the memory and a store.
 fn absent_queues<const N: usize>(memory_bytes: usize, max_bytes: u64) -> [OutboundQueue; N] {
-    let budget = MemoryBudget::new(memory_bytes);
+    let accounts = Arc::<Accounts>::default();
+    accounts.set_max_memory(memory_bytes);
+    let budget = SharedBudget::new(Quota::with_limit(memory_bytes), Default::default());
+    let budget = budget.for_login(accounts.get(&Principal::anonymous()));
     let journal = Arc::new(SizedJournal {
         metrics: Arc::default(),
         max_bytes,
@@ -543,10 +550,10 @@ fn fill(queue: &mut OutboundQueue) -> usize {
 
 #[test]
 fn backlogs_of_others_leave_an_absent_client_a_short_queue() {
-    let [mut queue] = absent_queues(256 << 20, 1_000_000_000);
-    // Two full spools leave a little over 4% of the store.
-    queue.metrics.queue_bytes.add(955_000_000);
-    assert_eq!(fill(&mut queue), 1000);
+    let [mut queue] = absent_queues(256 << 20, 10_000_000);
+    // A full spool leaves the margin.
+    queue.metrics.queue_bytes.add(9_200_000);
+    assert!(fill(&mut queue) > 1000);
 }
 
 #[test]
@@ -556,8 +563,10 @@ fn full_account_drops_only_as_much_as_the_new_message_needs() {
     for _ in 0..900 {
         queue.push(stored_copy(0), None);
     }
-    // Other backlogs leave a few kilobytes of the part that sessions may use.
-    queue.metrics.queue_bytes.add(959_930_000);
+    // The login's other queues have used its share.
+    queue.metrics.queue_bytes.add(920_000_000);
+    let account = Arc::clone(queue.reservation.budget().account());
+    let _others = account.charge(weida_engine::access::account::Resource::Store, 920_000_000);
     queue.push(stored_copy(0), None);
     assert_eq!(queue.metrics.queue_dropped(QueueFull::DropOldest).get(), 1);
     assert_eq!(queue.unacked, 900);
@@ -578,8 +587,8 @@ fn stored_queue_has_only_a_configured_size_limit() {
 
     queue.limits.is_size_limited = false;
     while queue.push(large(), None).enqueued != EnqueueResult::Dropped {}
-    assert_eq!(queue.unacked_bytes >> 20, 70, "its share of the store");
-    assert_eq!(queue.take_shortage(), Some(Shortage::Store));
+    assert_eq!(queue.unacked_bytes >> 20, 83, "its share of the store");
+    assert_eq!(queue.take_shortage().unwrap().0, Shortage::Store);
 }
 
 #[test]
@@ -632,12 +641,23 @@ fn absent_client_leaves_memory_and_store_to_the_others() {
     for (memory_bytes, store_bytes) in [(4 << 20, 1 << 30), (1 << 30, 1 << 20)] {
         let [mut first, mut second] = absent_queues(memory_bytes, store_bytes);
         let alone = fill(&mut first);
-        assert!((10_000..12_000).contains(&alone), "{alone}");
+        assert!((10_000..14_000).contains(&alone), "{alone}");
         let beside = fill(&mut second);
-        assert!((1200..5000).contains(&beside), "{beside}");
+        assert!((300..5000).contains(&beside), "{beside}");
         drop(first.close(LossCause::SubscriberLeft));
         assert_eq!(fill(&mut second), alone);
     }
+}
+
+#[test]
+fn absent_client_gives_up_its_oldest_messages() {
+    let [mut queue] = absent_queues(4 << 20, 1 << 30);
+    let length = fill(&mut queue) as u64;
+    let held = queue.held(Shortage::Memory);
+    assert_eq!(queue.give_way(Shortage::Memory, held / length * 100), 100);
+    assert_eq!(queue.first_unsent_seq(), 100);
+    queue.on_connect();
+    assert_eq!(queue.give_way(Shortage::Memory, held), 0);
 }
 
 #[test]

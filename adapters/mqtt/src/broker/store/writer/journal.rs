@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
 use weida_engine::BoxFuture;
-use weida_engine::store::StoreSpace;
+use weida_engine::store::{Claims, StoreSpace};
 
 use super::{AwaitedBy, FULL, HEALTHY, READ_ONLY, StoreWriter, write_time};
 use crate::broker::session::message::Message;
@@ -174,6 +174,14 @@ impl Journal for StoreWriter {
 
     fn space(&self) -> Option<StoreSpace> {
         self.store.space()
+    }
+
+    fn claims(&self) -> Option<Arc<Claims>> {
+        self.store.claims()
+    }
+
+    fn flush(&self) -> JournalToken {
+        self.put(keys::probe(), None, AwaitedBy::Session, false)
     }
 
     fn health(&self) -> StoreHealth {

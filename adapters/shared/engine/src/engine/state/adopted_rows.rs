@@ -7,17 +7,14 @@ use crate::engine::store::SpoolContents;
 const ROW_OVERHEAD: u64 = 128;
 
 /// The part of the spool that messages without an acknowledgement take.
-///
-/// They leave as much room free as they hold, so at least half of the route's room remains for the
-/// messages that it has to acknowledge.
 #[derive(Debug)]
 pub(crate) struct AdoptedRows {
     /// The estimated size of their rows.
     bytes: u64,
-    /// The part of `bytes` that is not written yet, and so is still included in `free_bytes`.
+    /// The part of `bytes` that is not written yet.
     pending_bytes: u64,
-    /// What the store can still take from this route.
-    free_bytes: u64,
+    /// The most that the store allows them.
+    max_bytes: u64,
     /// The rows that senders which can be slowed have added beyond the deliveries since.
     lead: usize,
 }
@@ -27,18 +24,19 @@ impl AdoptedRows {
         Self {
             bytes: recovered.adopted_bytes,
             pending_bytes: 0,
-            free_bytes: u64::MAX,
+            max_bytes: u64::MAX,
             lead: 0,
         }
     }
 
-    pub(crate) const fn set_free_bytes(&mut self, bytes: u64) {
-        self.free_bytes = bytes;
+    /// Sets the limit to the `share` for the size of the written rows.
+    pub(crate) fn update_share(&mut self, share: impl FnOnce(u64) -> u64) {
+        self.max_bytes = share(self.bytes.saturating_sub(self.pending_bytes));
     }
 
     /// Returns whether another such message may get a row.
     pub(super) const fn has_room(&self) -> bool {
-        self.bytes + self.pending_bytes < self.free_bytes
+        self.bytes < self.max_bytes
     }
 
     /// Counts the row that an entry gets.
