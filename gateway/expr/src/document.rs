@@ -23,16 +23,17 @@ use weida_engine::message::payload::compression;
 use crate::big_integer::{BigInteger, INT_LIMIT, next_large_number};
 use crate::error::{EvalProblem, shorten};
 use crate::library::widen;
-use crate::memory::{FREE_VALUES, reserve_for_payload};
+use crate::memory::{
+    ELEMENT_BYTES, ENTRY_BYTES, LIST_BYTES, MAP_BYTES, SCALAR_BYTES, TEXT_BYTES, charge_decoded,
+    refunding_errors,
+};
 use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
 
 /// Maximum number of parameters in a form. Each takes far more memory than its two bytes.
 const MAX_PARAMETERS: usize = 10_000;
 
 thread_local! {
-    /// The size of the CBOR payload that this thread decodes.
-    static CBOR_BYTES: Cell<usize> = const { Cell::new(0) };
-    /// The size of the last read from that payload.
+    /// The size of the last read from the CBOR payload that this thread decodes.
     static CBOR_READ_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -112,7 +113,7 @@ pub(crate) fn json(payload: &[u8], projection: &Projection) -> Document {
     let parse = |text: &str, nan| {
         let mut parser = serde_json::Deserializer::from_str(text);
         let source = Source::Json(Cell::new(text));
-        let value = decode(&mut parser, projection, nan, text.len(), source)?;
+        let value = decode(&mut parser, projection, nan, source)?;
         parser.end().map(|()| value)
     };
     let value = parse(text, None).or_else(|error| {
@@ -140,13 +141,7 @@ pub(crate) fn form(encoded: &[u8], projection: &Projection) -> Document {
             "it has more than {MAX_PARAMETERS} parameters"
         )));
     }
-    let decoded = decode(
-        to_json(encoded),
-        projection,
-        None,
-        encoded.len(),
-        Source::Form,
-    );
+    let decoded = decode(to_json(encoded), projection, None, Source::Form);
     decoded.map_err(|reason| error(&reason))
 }
 
@@ -159,19 +154,10 @@ pub(crate) fn cbor(payload: &[u8]) -> Document {
 
     impl<'de> Deserialize<'de> for Whole {
         fn deserialize<D: Deserializer<'de>>(parser: D) -> Result<Self, D::Error> {
-            // It cannot be given the size either.
-            decode(
-                parser,
-                &Projection::Whole,
-                None,
-                CBOR_BYTES.get(),
-                Source::Cbor,
-            )
-            .map(Self)
+            decode(parser, &Projection::Whole, None, Source::Cbor).map(Self)
         }
     }
 
-    CBOR_BYTES.set(payload.len());
     let mut rest = CborReader(payload);
     let reason = match ciborium::from_reader::<Whole, _>(&mut rest) {
         Ok(Whole(value)) if rest.0.is_empty() => return Ok(value),
@@ -211,7 +197,6 @@ fn decode<'de, D: Deserializer<'de>>(
     parser: D,
     projection: &Projection,
     nan: Option<f64>,
-    payload_bytes: usize,
     source: Source<'_>,
 ) -> Result<Arc<dyn Val>, D::Error> {
     let decoder = Decoder {
@@ -219,12 +204,11 @@ fn decode<'de, D: Deserializer<'de>>(
         depth: 0,
         nan,
         progress: &Progress {
-            payload_bytes,
             values: Cell::new(0),
             source,
         },
     };
-    let value = decoder.deserialize(parser)?;
+    let value = refunding_errors(|| decoder.deserialize(parser))?;
     Ok(value.unwrap_or_else(|| Box::new(CelNull)).into())
 }
 
@@ -238,9 +222,8 @@ struct Decoder<'a, 't> {
     progress: &'a Progress<'t>,
 }
 
-/// The size of a payload, and the number of values that were built from it.
+/// The number of values that were built from a payload.
 struct Progress<'t> {
-    payload_bytes: usize,
     values: Cell<usize>,
     source: Source<'t>,
 }
@@ -257,14 +240,21 @@ type Decoded<E> = Result<Option<Box<dyn Val>>, E>;
 
 impl<'a> Decoder<'a, '_> {
     fn build<T: Val + 'static, E: de::Error>(self, value: impl FnOnce() -> T) -> Decoded<E> {
+        self.build_sized(SCALAR_BYTES, value)
+    }
+
+    /// Builds a value that takes `bytes` of memory beside its parts.
+    fn build_sized<T: Val + 'static, E: de::Error>(
+        self,
+        bytes: usize,
+        value: impl FnOnce() -> T,
+    ) -> Decoded<E> {
         if self.projection.is_none() {
             return Ok(None);
         }
         let values = self.progress.values.get();
         self.progress.values.set(values + 1);
-        if values == FREE_VALUES {
-            reserve_for_payload(self.progress.payload_bytes);
-        }
+        charge_decoded(bytes).map_err(E::custom)?;
         if values >= MAX_VALUES {
             return Err(E::custom(format_args!(
                 "it has more than {MAX_VALUES} values"
@@ -368,20 +358,27 @@ impl<'de> Visitor<'de> for Decoder<'_, '_> {
     }
 
     fn visit_str<E: de::Error>(self, value: &str) -> Decoded<E> {
-        self.build(|| CelString::<'static>::from(value.to_owned()))
+        self.build_sized(TEXT_BYTES + value.len(), || {
+            CelString::<'static>::from(value.to_owned())
+        })
     }
 
     fn visit_bytes<E: de::Error>(self, value: &[u8]) -> Decoded<E> {
-        self.build(|| CelBytes::<'static>::from(value.to_vec()))
+        self.build_sized(TEXT_BYTES + value.len(), || {
+            CelBytes::<'static>::from(value.to_vec())
+        })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Decoded<A::Error> {
         let decoder = self.nested(self.projection.and(Some(&Projection::Whole)))?;
         let mut elements = Vec::new();
         while let Some(element) = array.next_element_seed(decoder)? {
-            elements.extend(element);
+            if let Some(element) = element {
+                charge_decoded(ELEMENT_BYTES).map_err(de::Error::custom)?;
+                elements.push(element);
+            }
         }
-        self.build(|| CelList::from(elements))
+        self.build_sized(LIST_BYTES, || CelList::from(elements))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Decoded<A::Error> {
@@ -390,10 +387,13 @@ impl<'de> Visitor<'de> for Decoder<'_, '_> {
         while let Some(field) = object.next_key_seed(KeyDecoder(self.projection))? {
             decoder.projection = field.as_ref().map(|(_, projection)| *projection);
             if let (Some(value), Some((key, _))) = (object.next_value_seed(decoder)?, field) {
+                let name = key.inner().downcast_ref::<CelString<'_>>();
+                let bytes = ENTRY_BYTES + name.map_or(0, |name| name.len());
+                charge_decoded(bytes).map_err(de::Error::custom)?;
                 fields.insert(key, value);
             }
         }
-        self.build(|| CelMap::from(fields))
+        self.build_sized(MAP_BYTES, || CelMap::from(fields))
     }
 
     /// `ciborium` presents a tag as a variant with the fields (number, content).

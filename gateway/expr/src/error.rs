@@ -219,6 +219,16 @@ pub enum EvalProblem {
     /// The result of `split` has too many elements.
     #[error("the result has more than {MAX_PARTS} elements")]
     TooManyParts,
+    /// The values of the message exceed the limit of [`set_memory_limit`](crate::set_memory_limit).
+    #[error(
+        "the values of this message need more than {} MiB; send smaller messages, or raise \
+         `limits.memory_high`",
+        max_bytes >> 20
+    )]
+    OutOfMemory {
+        /// The limit.
+        max_bytes: usize,
+    },
     /// The step limit was reached.
     #[error("it needs more than {MAX_STEPS} steps for this message")]
     TooExpensive,

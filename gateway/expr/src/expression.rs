@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use cel::common::ast::{Expr, LiteralValue, operators};
 use cel::{IdedExpr, ParseError};
 
+use crate::copies::charge_copies;
 use crate::document::Projection;
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{ENV, Pattern};
@@ -36,6 +37,9 @@ pub(crate) struct Compiled {
     pub(crate) tree: IdedExpr,
     /// `tree` after [`crate::optimize`]. It has the same value, but may fail with another error.
     pub(crate) optimized: IdedExpr,
+    /// `optimized` after [`charge_copies`], for loops and large payloads.
+    pub(crate) charged: IdedExpr,
+    pub(crate) has_loop: bool,
     /// Whether `optimized` reads fields in another order than `tree`.
     pub(crate) is_reordered: bool,
     /// Whether the expression reads a time in a zone, which may depend on `received_at`.
@@ -206,11 +210,15 @@ fn compile(text: &str, variables: &[&str]) -> Result<Compiled, CompileError> {
     waive_charges(&mut optimized, None);
     replace_orderings(&mut optimized);
     index_fields(&mut optimized);
+    let mut charged = optimized.clone();
+    let has_loop = charge_copies(&mut charged);
     Ok(Compiled {
         types,
         text: text.into(),
         tree,
         optimized,
+        charged,
+        has_loop,
         is_reordered,
         reads_local_time,
         patterns,

@@ -21,7 +21,7 @@ use crate::error::{CompileProblem, shorten};
 use crate::library::{double, integer};
 use crate::memory::{FREE_STEPS, reserve_for_steps};
 use crate::output::unwrap_optional;
-use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, library, order, time};
+use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH, copies, library, order, time};
 
 /// `@charge(value, factor)` spends `factor` steps per part of `value`, and returns `value`.
 pub(crate) const CHARGE: &str = "@charge";
@@ -93,7 +93,8 @@ fn environment() -> Result<Env, DeclarationError> {
     env.add_extension(time::extension)?;
     env.add_extension(big_integer::extension)?;
     env.add_overload(time::DURATION, "text", vec![STRING_TYPE], duration)?;
-    let inserted: [(&str, Function); 8] = [
+    let inserted: [(&str, Function); 9] = [
+        (copies::COPY, copies::copy),
         (CHARGE, charge),
         (SEARCH, search),
         (REPEAT, repeat),

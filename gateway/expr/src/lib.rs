@@ -13,6 +13,7 @@
 //! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
 //! | `types` | rejects operations that fail for every message |
 //! | `presence` | lets `has()` and `.?` find nothing in a value without fields |
+//! | `copies` | charges the values that an expression copies to its memory |
 //! | `optimize` | rewrites an expression so that it is evaluated faster |
 //! | `functions` | arithmetic of mixed numbers, compiled patterns and the step limit |
 //! | `interpreter` | calls the interpreter, and states the stack that it needs |
@@ -32,6 +33,7 @@
 //! | `response` | reads the outcomes of messages from an HTTP response |
 
 mod big_integer;
+mod copies;
 mod document;
 mod error;
 mod expression;

@@ -25,7 +25,7 @@ use self::write::write_message;
 use crate::document::{Document, invalid};
 use crate::error::{EvalProblem, shorten};
 use crate::library::{unsigned, widen};
-use crate::memory::{FREE_VALUES, reserve_for_payload};
+use crate::memory::{charge_decoded, refunding_errors};
 use crate::{Expression, MAX_DOCUMENT_DEPTH, MAX_VALUES};
 
 /// The size of the prefix of Confluent's serializers for the first type of a schema: a zero byte,
@@ -89,15 +89,14 @@ impl MessageType {
                 ));
             }
             // The library's memory is not limited, and two bytes can make a message.
-            let mut values = 0;
-            count_values(&self.0, payload, 0, &mut values)?;
-            if values > FREE_VALUES {
-                reserve_for_payload(payload.len());
-            }
+            let mut count = Count::default();
+            count_values(&self.0, payload, 0, &mut count)?;
+            let bytes = count.values * BYTES_PER_VALUE + count.messages * BYTES_PER_MESSAGE;
+            charge_decoded(bytes + 2 * payload.len()).map_err(|problem| problem.to_string())?;
             let message = DynamicMessage::decode(self.0.clone(), payload);
             Ok(read_message(&message.map_err(|error| error.to_string())?).into())
         };
-        decode().map_err(|reason: String| invalid("Protobuf", payload, &reason))
+        refunding_errors(decode).map_err(|reason: String| invalid("Protobuf", payload, &reason))
     }
 
     pub(crate) fn encode(&self, value: &dyn Val) -> Result<Vec<u8>, EvalProblem> {
@@ -118,23 +117,35 @@ impl PartialEq for MessageType {
     }
 }
 
+/// The memory of a value and of a message without its text, in the library's form and in CEL's.
+const BYTES_PER_VALUE: usize = 160;
+const BYTES_PER_MESSAGE: usize = 1024;
+
+/// The parts of a payload.
+#[derive(Default)]
+struct Count {
+    values: usize,
+    messages: usize,
+}
+
 /// Adds an upper bound of the values in a message to `count`, and checks the limits of a payload.
 fn count_values(
     message: &MessageDescriptor,
     mut bytes: &[u8],
     depth: usize,
-    count: &mut usize,
+    count: &mut Count,
 ) -> Result<(), String> {
     if depth > MAX_DOCUMENT_DEPTH {
         return Err(format!(
             "it nests more than {MAX_DOCUMENT_DEPTH} levels deep"
         ));
     }
-    *count += message
+    count.messages += 1;
+    count.values += message
         .fields()
         .filter(|field| !field.supports_presence())
         .count();
-    while !bytes.is_empty() && *count <= MAX_VALUES {
+    while !bytes.is_empty() && count.values <= MAX_VALUES {
         let (number, wire_type) = decode_key(&mut bytes).map_err(|error| error.to_string())?;
         let mut varint = || decode_varint(&mut bytes).map_err(|error| error.to_string());
         let length = match wire_type {
@@ -150,7 +161,7 @@ fn count_values(
             .split_at_checked(length)
             .ok_or("it ends inside a value")?;
         bytes = rest;
-        *count += 1;
+        count.values += 1;
         let field = if wire_type == WireType::LengthDelimited {
             message.get_field(number)
         } else {
@@ -159,11 +170,11 @@ fn count_values(
         match field.map(|field| field.kind()) {
             Some(Kind::Message(inner)) => count_values(&inner, content, depth + 1, count)?,
             Some(Kind::String | Kind::Bytes) | None => {}
-            Some(packed) if packed.wire_type() == WireType::Varint => *count += length,
-            Some(_) => *count += length / 4,
+            Some(packed) if packed.wire_type() == WireType::Varint => count.values += length,
+            Some(_) => count.values += length / 4,
         }
     }
-    if *count > MAX_VALUES {
+    if count.values > MAX_VALUES {
         Err(format!("it has more than {MAX_VALUES} values"))
     } else {
         Ok(())

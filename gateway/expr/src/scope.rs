@@ -13,11 +13,12 @@ use weida_engine::message::payload::compression;
 use weida_engine::message::reserved::QUERY_HEADER;
 use weida_engine::{Envelope, Principal};
 
+use crate::copies::MAX_UNCHARGED_PAYLOAD_BYTES;
 use crate::document::{self, Document, Projection};
 use crate::error::EvalProblem;
 use crate::functions::{ENV, Pattern, with_step_limit};
 use crate::interpreter::interpret;
-use crate::memory::Evaluation;
+use crate::memory::{Evaluation, with_copies};
 use crate::sharing::PayloadReader;
 use crate::{Expression, Lookup, MessageType, REQUEST_PREFIX, failure, time};
 
@@ -106,8 +107,21 @@ impl<'a> Scope<'a> {
         };
         let mut context = Context::with_env(Arc::clone(&ENV));
         context.set_variable_resolver(&resolver);
-        match with_step_limit(|| interpret(&expression.0.optimized, &context)) {
-            Some(Ok(value)) => convert(value.as_ref()),
+        let is_large = |scope: &Self| scope.envelope.payload.len() > MAX_UNCHARGED_PAYLOAD_BYTES;
+        let tree = if expression.0.has_loop
+            || is_large(self)
+            || self.request.as_deref().is_some_and(is_large)
+        {
+            &expression.0.charged
+        } else {
+            &expression.0.optimized
+        };
+        let evaluate = || {
+            let result = with_step_limit(|| interpret(tree, &context));
+            result.map(|result| result.map(|value| convert(value.as_ref())))
+        };
+        match with_copies(evaluate)? {
+            Some(Ok(converted)) => converted,
             // The key names the field, unless it is that of a table.
             Some(Err(error @ ExecutionError::NoSuchKey(_)))
                 if expression.0.reads.field("lookup").is_none() && !expression.0.is_reordered =>

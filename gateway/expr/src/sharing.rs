@@ -10,12 +10,11 @@
 use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use cel::common::types::{CelList, CelMap};
 use cel::common::value::Val;
 
 use crate::MessageType;
 use crate::document::{Document, Projection};
-use crate::memory::{FREE_VALUES, KeptBytes, reserve_for_payload, try_keep};
+use crate::memory::{KeptBytes, charge_decoded, refunding_errors, size_of_value, try_keep};
 
 thread_local! {
     static LAST: Cell<Option<Box<KeptDocument>>> = const { Cell::new(None) };
@@ -82,10 +81,8 @@ impl PayloadReader {
             Arc::make_mut(&mut readers.decoded).merge(&self.reads);
             return self.decode_and_keep(payload, readers, decode);
         }
-        // The evaluation may copy the values.
-        if last.values > FREE_VALUES {
-            reserve_for_payload(payload.len());
-        }
+        // The outcome for a message must not depend on which route has decoded it.
+        refunding_errors(|| charge_decoded(last.bytes))?;
         let document = Arc::clone(&last.document);
         LAST.set(Some(last));
         Ok(document)
@@ -103,12 +100,12 @@ impl PayloadReader {
             Err(_) if !self.reads.covers(&readers.decoded) => return decode(&self.reads),
             Err(problem) => return Err(problem),
         };
-        let values = count_values(&*document);
-        match try_keep(payload.len(), values) {
+        let bytes = size_of_value(&*document);
+        match try_keep(payload.len() + bytes) {
             Some(memory) => LAST.set(Some(Box::new(KeptDocument {
                 payload: payload.into(),
                 document: Arc::clone(&document),
-                values,
+                bytes,
                 readers,
                 _memory: memory,
             }))),
@@ -137,7 +134,8 @@ struct KeptDocument {
     /// A copy, because a message's own bytes may count toward the memory of its sender.
     payload: Box<[u8]>,
     document: Arc<dyn Val>,
-    values: usize,
+    /// The memory of `document`.
+    bytes: usize,
     readers: Readers,
     _memory: KeptBytes<'static>,
 }
@@ -170,18 +168,6 @@ impl Drop for Readers {
         if **expected != all {
             *expected = Arc::new(all);
         }
-    }
-}
-
-fn count_values(value: &dyn Val) -> usize {
-    if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
-        let counts = map.inner().values().map(|part| count_values(part.as_ref()));
-        1 + counts.sum::<usize>()
-    } else if let Some(list) = value.downcast_ref::<CelList<'_>>() {
-        let counts = list.inner().iter().map(|part| count_values(part.as_ref()));
-        1 + counts.sum::<usize>()
-    } else {
-        1
     }
 }
 

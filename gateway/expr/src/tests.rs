@@ -928,15 +928,19 @@ fn assert_optimized_like_written(text: &str) {
     let Ok(optimized) = Expression::compile(text) else {
         return;
     };
+    let mut charged = Expression::compile_with(text, &crate::VARIABLES).unwrap();
+    let compiled = Arc::get_mut(&mut charged.0).unwrap();
+    compiled.optimized = compiled.charged.clone();
     let mut written = Expression::compile_with(text, &crate::VARIABLES).unwrap();
     let compiled = Arc::get_mut(&mut written.0).unwrap();
     compiled.optimized = compiled.tree.clone();
     let envelope = message(r#"{"a":1,"b":-2.5,"s":"x","l":[1,{"a":2},""],"m":{"a":{}}}"#);
-    let [optimized, written] = [optimized, written].map(|expression| {
+    let [optimized, charged, written] = [optimized, charged, written].map(|expression| {
         let scope = Scope::new(&envelope, &expression.0.reads, &[], None, None);
         scope.evaluate(&expression, |value| Ok(output::display(value)))
     });
     assert_eq!(optimized, written, "{text}");
+    assert_eq!(charged, written, "{text}");
 }
 
 #[test]
