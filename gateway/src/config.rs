@@ -16,7 +16,7 @@ mod instances;
 mod last_run;
 mod limits;
 mod load;
-mod machine;
+pub(crate) mod machine;
 mod peers;
 mod process;
 mod reference;

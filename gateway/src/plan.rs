@@ -153,8 +153,12 @@ pub(crate) fn load(
     out: &mut Diagnostics,
 ) -> (Vec<RouteConfig>, Vec<RouteConfig>) {
     let resolved = resolve::all(&read::drafts(scope, out), scope, out).into_iter();
-    let (enabled, disabled): (Vec<_>, Vec<_>) =
+    let (mut enabled, mut disabled): (Vec<_>, Vec<_>) =
         resolved.partition(|route| route.draft.options.enabled);
+    let budget = budget::Budget::new(&enabled, scope.settings.memory_high);
+    for route in enabled.iter_mut().chain(&mut disabled) {
+        budget.raise_size_limit(route);
+    }
     // These do not run, but their stored messages must not pass to another route.
     let (reserved, disabled): (Vec<_>, Vec<_>) =
         (disabled.into_iter()).partition(|route| Edge::to(route) == Some(Edge::DeadLetters));
@@ -163,7 +167,7 @@ pub(crate) fn load(
     otherwise::check(&enabled, &alternatives, out);
     // The options end here, so running code cannot read them.
     let graph = Graph::new(&enabled);
-    let mut planner = Planner::new(scope, &enabled, &graph, &alternatives);
+    let mut planner = Planner::new(scope, budget, &enabled, &graph, &alternatives);
     let routes = Vec::from_iter(enabled.iter().map(|route| planner.plan(route)));
     let disabled = Vec::from_iter(disabled.iter().map(|route| planner.plan(route)));
     cycles::check(&routes, &enabled, out);

@@ -1,8 +1,11 @@
 //! Reads the limits of memory, disk and open files that the operating system sets for this process.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
 
 /// The files and line labels of the memory limits in cgroup v1. On AWS Fargate, the limit belongs
 /// to a group that the container cannot see, and shows only as `hierarchical_memory_limit`.
@@ -59,6 +62,26 @@ pub(super) fn disk_size(path: &Path) -> Option<u64> {
     let disk = folders.find_map(|folder| rustix::fs::statvfs(folder).ok())?;
     // Some network file systems report no size.
     Some(disk.f_blocks.saturating_mul(disk.f_frsize)).filter(|size| *size > 0)
+}
+
+/// Returns the free space on the disk of the folder `path`, plus the size of its files.
+pub(crate) fn space_for(path: &Path) -> Option<u64> {
+    let path = std::path::absolute(path).ok()?;
+    let mut folders = path.ancestors();
+    let disk = folders.find_map(|folder| rustix::fs::statvfs(folder).ok())?;
+    let files = path.read_dir().into_iter().flatten().flatten();
+    let sizes = files.filter_map(|file| Some(file.metadata().ok()?.len()));
+    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    Some(free.saturating_add(sizes.sum()))
+}
+
+/// Returns the first result of [`space_for`] this folder, so that a reload does not change the limit
+/// of a running store.
+pub(super) fn space_at_start(path: &Path) -> u64 {
+    static MEASURED: Mutex<BTreeMap<PathBuf, u64>> = Mutex::new(BTreeMap::new());
+    let mut measured = MEASURED.lock();
+    let space = measured.entry(path.to_owned());
+    *space.or_insert_with(|| space_for(path).unwrap_or(0))
 }
 
 /// Finds the line of `file` that starts with `label`, and parses its whitespace-separated column

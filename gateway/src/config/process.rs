@@ -201,14 +201,19 @@ fn key_problem(key_file: &Path, data_dir: &Path) -> Option<String> {
     key.err().map(|error| error.to_string())
 }
 
+/// The default of `store.max_bytes` where the disk does not raise it.
+const DEFAULT_STORE_BYTES: u64 = 2 * GIB;
+const MAX_STORE_BYTES: u64 = 1024 * GIB;
+
 /// The store for spooled messages, dead letters, sessions and retained messages.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub(super) struct StoreTable {
-    /// Maximum size of the stored data. When the store is full, senders wait. On a small disk, the
-    /// default is the size of the disk less `min_free_disk`.
-    #[default(Size::new(2 * GIB))]
-    max_bytes: Size<MIB, { 1024 * GIB }>,
+    /// Maximum size of the stored data. When the store is full, senders wait. The files can take
+    /// twice as much, so the default is a quarter of the disk space that the store has at the start.
+    /// It is at least 2 GiB, or the size of a smaller disk less `min_free_disk`. In a cluster or in
+    /// memory, the default is 2 GiB.
+    max_bytes: Option<Size<MIB, MAX_STORE_BYTES>>,
     /// The free disk space below which the store stops growing. On a disk below 5 GiB, the default
     /// is a tenth of the disk.
     #[default(Size::new(512 * MIB))]
@@ -272,7 +277,7 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
         warn_unused(&section, &["path"], "with `engine = \"memory\"`", out);
     }
     let path = data_dir.join(table.path.as_deref().unwrap_or("store"));
-    let mut max_bytes = table.max_bytes.as_u64();
+    let mut max_bytes = DEFAULT_STORE_BYTES;
     let mut min_free_disk = table.min_free_disk.as_u64();
     if table.engine == StoreEngine::Log
         && let Some(disk) = machine::disk_size(&path)
@@ -280,8 +285,10 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
         if !section.has("min_free_disk") {
             min_free_disk = min_free_disk.min(disk / 10);
         }
-        if !section.has("max_bytes") {
-            max_bytes = max_bytes.min(disk.saturating_sub(min_free_disk).max(disk / 2).max(MIB));
+        max_bytes = max_bytes.min(disk.saturating_sub(min_free_disk).max(disk / 2).max(MIB));
+        // The log of a cluster has the same data, and lies elsewhere.
+        if !root.has("cluster") {
+            max_bytes = max_bytes.max(share_of_disk(machine::space_at_start(&path)));
         }
     }
     StoreSettings {
@@ -290,7 +297,13 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
         path,
         sync: table.sync,
         group_max_delay: GROUP_MAX_DELAY,
-        max_bytes,
+        max_bytes: table.max_bytes.map_or(max_bytes, |max| max.as_u64()),
         min_free_disk,
     }
+}
+
+/// Returns the size of a store whose files take at most half of `space`. It is whole gibibytes, so
+/// that most restarts leave it as it is.
+fn share_of_disk(space: u64) -> u64 {
+    (space / 4 / GIB * GIB).min(MAX_STORE_BYTES)
 }

@@ -12,7 +12,7 @@ use weida_expr::Pipeline;
 
 use super::RouteConfig;
 use super::graph::{Edge, Graph};
-use super::resolve::Resolved;
+use super::resolve::{MAX_FLEXIBLE_MESSAGE_BYTES, Resolved};
 
 /// The memory of an idle gateway.
 const IDLE_BYTES: u64 = 16 * MIB;
@@ -146,6 +146,16 @@ impl Budget {
     /// Returns the memory for the values or totals of the `report` of `route`.
     pub(super) fn report_bytes(&self, route: &Resolved) -> usize {
         Pools::new(route, self.pool_bytes).report
+    }
+
+    /// Lets a route without a `max_message_bytes` pass what its source reads anyway. Its windows stay
+    /// sized for the general limit.
+    pub(super) fn raise_size_limit(&self, route: &mut Resolved) {
+        if route.has_flexible_size_limit {
+            let readable = self.pool_bytes.min(self.unpaced_read_bytes);
+            let limit = &mut route.route.max_message_bytes;
+            *limit = readable.min(MAX_FLEXIBLE_MESSAGE_BYTES).max(*limit);
+        }
     }
 
     /// Returns the settings of `route` within its share.

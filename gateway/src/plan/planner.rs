@@ -36,6 +36,7 @@ impl<'a> Planner<'a> {
     /// `graph` has these `routes`, and `alternatives` are those of [`otherwise::alternatives`].
     pub(super) fn new(
         scope: RouteScope<'a>,
+        budget: Budget,
         routes: &'a [Resolved],
         graph: &'a Graph<'a, Resolved>,
         alternatives: &'a HashMap<SourceKey, Vec<&'a Resolved>>,
@@ -49,7 +50,7 @@ impl<'a> Planner<'a> {
         };
         Self {
             graph,
-            budget: Budget::new(routes, scope.settings.memory_high),
+            budget,
             bridges: Bridges::new(routes, graph),
             reply_policies: ReplyPolicies::new(routes),
             report_scopes: ReportScopes::new(scope, graph),

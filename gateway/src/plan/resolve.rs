@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weida_engine::adapter::{
-    Acks, Deletions, Flow, Origin, OwnPath, PEER_WRITER_PREFIX, SinkCaps, SourceCaps, Support,
+    Acks, Deletions, Flow, Origin, OwnPath, PEER_WRITER_PREFIX, ReadAhead, SinkCaps, SourceCaps,
+    Support,
 };
 use weida_engine::config::{Diagnostic, Diagnostics, Severity, Size};
 use weida_engine::engine::RouteSettings;
@@ -37,7 +38,12 @@ pub(super) struct Resolved {
     /// What the engine gets if memory is ample.
     pub(super) settings: RouteSettings,
     pub(super) dead_letter_route: Option<RouteId>,
+    /// Whether the [budget](super::budget) may raise the route's `max_message_bytes`.
+    pub(super) has_flexible_size_limit: bool,
 }
+
+/// The most to which the budget raises a flexible `max_message_bytes`.
+pub(super) const MAX_FLEXIBLE_MESSAGE_BYTES: usize = 16 << 20;
 
 /// An origin, and the name of a route that brings such messages into the gateway.
 type NamedOrigin = (RouteId, Origin);
@@ -92,6 +98,8 @@ struct Feed {
     timeout: Option<Duration>,
     /// The largest message that a writer takes.
     max_message_bytes: usize,
+    /// Whether the limit of a writer, or of the route whose dead letters these are, is flexible.
+    has_flexible_size_limit: bool,
     /// Whether a writer adds the headers of clients.
     has_clients: bool,
     stamps: ArrivalStamps,
@@ -137,6 +145,7 @@ impl Feed {
             timeout: timeouts.into_iter().max(),
             names_message: routes().all(|route| route.topic.names_message()),
             max_message_bytes: routes().fold(0, |max, route| max.max(route.max_message_bytes)),
+            has_flexible_size_limit: feeders.iter().any(|feeder| feeder.has_flexible_size_limit),
             has_clients: routes().any(|route| route.add_client_headers),
             stamps: (stamps.reduce(|all, next| all.shared_with(&next))).unwrap_or_default(),
             dead_letter_route: paths::agreed(&declared, |writer| writer.dead_letter_route.clone()),
@@ -233,7 +242,20 @@ fn resolve(
         .options
         .max_message_bytes
         .map_or(default_limit, Size::get);
-    let pipeline = expressions::compile_route(&draft, &templates, max_bytes, scope.data_dir, out);
+    // Replies have the same limit, and many can arrive at once.
+    let has_flexible_size_limit = (feed.has_flexible_size_limit
+        || reads_large_messages(&draft, scope))
+        && draft.options.max_message_bytes.is_none()
+        && !scope.root.has("limits.max_message_bytes")
+        && !draft.is_request
+        && !draft.sends_requests;
+    // The route checks a result against its final limit.
+    let max_result = if has_flexible_size_limit {
+        max_bytes.max(MAX_FLEXIBLE_MESSAGE_BYTES)
+    } else {
+        max_bytes
+    };
+    let pipeline = expressions::compile_route(&draft, &templates, max_result, scope.data_dir, out);
     let pipeline = pipeline.map(Arc::new);
     let reads_headers = templates
         .all(&draft)
@@ -256,6 +278,7 @@ fn resolve(
     Some(Resolved {
         stamps,
         settings,
+        has_flexible_size_limit,
         dead_letter_route: dead_letter_route(&draft, feed),
         reply_transform: expressions::compile_reply_transform(&draft, out).map(Arc::new),
         draft,
@@ -264,6 +287,17 @@ fn resolve(
         pipeline,
         route,
     })
+}
+
+/// Returns whether the route's source reads messages above the general limit, and cannot leave them
+/// with their sender.
+fn reads_large_messages(route: &RouteDraft, scope: RouteScope<'_>) -> bool {
+    let mut instances = route.from.iter().flat_map(|from| {
+        let candidates = scope.instances_of(from).iter();
+        candidates.filter(|instance| instance.adapter == from.adapter)
+    });
+    route.source.read_ahead == ReadAhead::BytesWithinShare
+        || instances.any(|instance| instance.caps.default_max_message_bytes.is_some())
 }
 
 /// Returns the different origins of the messages that `route` gets from `feed`, or else its own.

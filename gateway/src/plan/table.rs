@@ -33,7 +33,8 @@ pub struct RouteOptions {
     /// The policy for a new message when the buffer is full. By default, it waits at a source that can
     /// keep it, and otherwise goes to the spool. Only live data is dropped.
     pub overflow: Option<Overflow>,
-    /// Maximum payload size. The default is `limits.max_message_bytes`.
+    /// Maximum payload size. The default is `limits.max_message_bytes`. Without that key, a one-way
+    /// route from MQTT takes what its share of memory allows, from 1 MiB to 16 MiB.
     pub max_message_bytes: Option<Size<1, GIB>>,
     /// The size of the route's buffer in memory.
     pub buffer: Buffer,

@@ -78,13 +78,9 @@ fn free_bytes(path: &Path) -> io::Result<u64> {
 
 /// Returns how large a spool can get if it is alone, with the disk as it is now.
 pub(crate) fn spool_capacity(settings: &Settings) -> u64 {
-    let mut folders = settings.path.ancestors().chain([Path::new(".")]);
-    let on_disk = match folders.find_map(|folder| free_bytes(folder).ok()) {
-        Some(free) if settings.engine == StoreEngine::Log => {
-            let files = settings.path.read_dir().into_iter().flatten().flatten();
-            let sizes = files.filter_map(|file| Some(file.metadata().ok()?.len()));
-            free.saturating_add(sizes.sum())
-                .saturating_sub(settings.min_free_disk)
+    let on_disk = match crate::config::machine::space_for(&settings.path) {
+        Some(space) if settings.engine == StoreEngine::Log => {
+            space.saturating_sub(settings.min_free_disk)
         }
         _ => u64::MAX,
     };

@@ -310,6 +310,41 @@ fn largest_dead_letter_from_an_mqtt_broker_follows_the_memory_and_the_queue() {
 }
 
 #[test]
+fn size_limit_of_a_route_from_mqtt_follows_the_memory() {
+    for (from, memory, keys, limits, mebibytes) in [
+        (MQTT, "1GiB", "", "", 16),
+        (MQTT, "96MiB", "", "", 8),
+        (MQTT, "1GiB", "max_message_bytes = '2MiB'", "", 2),
+        (MQTT, "1GiB", "", "max_message_bytes = '1MiB'", 1),
+        (QUEUE, "1GiB", "", "", 1),
+    ] {
+        let memory = format!("memory_high = '{memory}'\nmemory_max = '2GiB'");
+        let keys = format!("{keys}\n[limits]\n{memory}\n{limits}");
+        let route = route(from, TO_CLIENTS, &keys);
+        assert_eq!(route.route.max_message_bytes, mebibytes << 20, "{keys}");
+        assert!(route.settings.max_read_bytes >= mebibytes << 20, "{keys}");
+    }
+}
+
+#[test]
+fn size_of_the_store_follows_the_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = rustix::fs::statvfs(folder.path()).unwrap();
+    let quarter = disk.f_bavail * disk.f_frsize / 4;
+    let max_bytes = |keys: &str| {
+        let store = format!("[store]\npath = {:?}\n{keys}", folder.path());
+        let Ok((config, _)) = load_with(&file(QUEUE, TO_CLIENTS, &store), &[]) else {
+            panic!("{keys} is invalid");
+        };
+        config.store.max_bytes
+    };
+    // Other tests use the disk meanwhile.
+    assert!(max_bytes("").abs_diff(quarter.min(1 << 40)) <= 2 << 30);
+    assert_eq!(max_bytes("max_bytes = '3MiB'"), 3 << 20);
+    assert_eq!(max_bytes("engine = 'memory'"), 2 << 30);
+}
+
+#[test]
 fn handful_of_routes_read_messages_of_16_mib_unless_memory_is_short() {
     for (memory, routes, mebibytes) in [("512MiB", 5, 16), ("96MiB", 1, 16), ("96MiB", 15, 1)] {
         let mut text = format!(

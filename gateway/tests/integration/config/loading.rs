@@ -386,12 +386,14 @@ fn worst_case_memory_is_checked_against_the_machine() {
         load_text(&input, format!("{BASE}[limits]\n{limits}"))
     };
     assert_valid(with("", false));
-    // 512 sessions of 48 KiB, their queues, large packets and indexes, and 64 MiB of retained messages.
-    let line = summary(&assert_valid(with(
-        "max_sessions = 512\nmax_held_bytes = '64MiB'",
-        false,
-    )));
-    assert!(line.contains("248 MiB for sessions"), "{line}");
+    // Only `memory_high` bounds the indexes of stored queues.
+    let limits = "max_sessions = 512\nmax_held_bytes = '64MiB'\nmemory_high = '600MiB'";
+    let line = summary(&assert_valid(with(limits, true)));
+    let (_, bounds) = line.split_once("at most ").unwrap();
+    let sizes = bounds
+        .split(' ')
+        .filter_map(|word| word.parse::<u64>().ok());
+    assert!((599..=600).contains(&sizes.sum::<u64>()), "{line}");
     assert_eq!(codes(with("max_held_bytes = '900GiB'", false)), ["E071"]);
     assert_valid(with("max_held_bytes = '900GiB'", true));
 }
