@@ -60,8 +60,8 @@ pub trait File: Debug + Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The unit in which a disk fails to read.
-const PAGE_BYTES: usize = 4096;
+/// The unit in which a disk is written, and fails to read.
+pub(crate) const PAGE_BYTES: usize = 4096;
 
 /// The file that a writer locks. The lock on the folder itself belongs to readers.
 const LOCK: &str = "lock";

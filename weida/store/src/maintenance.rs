@@ -11,6 +11,8 @@ use crate::{Displaced, Error, Write, Writer};
 
 pub(crate) const RESERVE: &str = "reserve";
 
+/// The ticks between two syncs of the `head` file. Each costs a page of flash, like a sync of the log.
+const HEAD_TICKS: u8 = 30;
 /// The ticks without a removal after which a segment no longer counts as being drained.
 const COLD_TICKS: u8 = 5;
 /// The mean distance between breaks in runs below which sorting a segment pays off.
@@ -24,7 +26,11 @@ impl Writer {
     pub fn tick(&mut self) -> Result<(), Error> {
         self.tick_without_sync();
         self.sync()?;
-        self.sync_head();
+        self.ticks_since_head += 1;
+        if self.ticks_since_head >= HEAD_TICKS {
+            self.ticks_since_head = 0;
+            self.sync_head();
+        }
         Ok(())
     }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::checkpoint::{COPIES, HEAD, encode_head};
+use crate::fs::PAGE_BYTES;
 use crate::groups::{GroupOf, GroupSizes};
 use crate::index::{Segment, distance};
 use crate::prefix::{Key, PrefixVote};
@@ -31,6 +32,7 @@ pub struct Writer {
     pub(crate) active: Option<ActiveSegment>,
     head: Option<Box<dyn File>>,
     head_is_synced: bool,
+    pub(crate) ticks_since_head: u8,
     log_is_synced: bool,
     /// Whether removals are only in the index, because the disk did not take their records.
     pub(crate) has_unlogged_removals: bool,
@@ -145,6 +147,7 @@ impl Writer {
             active: None,
             head: None,
             head_is_synced: true,
+            ticks_since_head: 0,
             log_is_synced: true,
             has_unlogged_removals: false,
             had_deleted_files: false,
@@ -287,7 +290,7 @@ impl Writer {
         let written = end - active.len;
         let padding = self.reader.0.options.segment_bytes / 32;
         if end > active.padded_len && written < padding / 8 {
-            let _: io::Result<()> = active.file.write(end, &vec![0; padding as usize]);
+            let _: io::Result<()> = write_zeros(&*active.file, end, end + padding);
             active.padded_len = end + padding;
         }
         active.len = end;
@@ -413,6 +416,17 @@ impl Writer {
     pub(crate) fn check(&self) -> Result<(), Error> {
         (self.sync_failure).map_or(Ok(()), |kind| Err(Error::SyncFailed(kind.into())))
     }
+}
+
+/// Fills a range of `file` with zeros, page by page. After one large write, Linux would cache the range
+/// as one folio, and count all of it as written at each later sync.
+fn write_zeros(file: &dyn File, mut start: u64, end: u64) -> io::Result<()> {
+    while start < end {
+        let len = (PAGE_BYTES - start as usize % PAGE_BYTES).min((end - start) as usize);
+        file.write(start, &[0; PAGE_BYTES][..len])?;
+        start += len as u64;
+    }
+    Ok(())
 }
 
 /// Adds the records of a batch. Removals of consecutive keys share a record.
