@@ -104,7 +104,7 @@ const fn remedy_for_other_part(cause: LossCause) -> &'static str {
         }
         LossCause::SessionEnded => {
             "Repeat the messages that still apply. Give the client a longer session expiry, or, if \
-             its session was evicted, raise the limit that `sessions_evicted` names."
+             its session had to give way, raise the limit that `sessions_evicted` names."
         }
         _ => "",
     }

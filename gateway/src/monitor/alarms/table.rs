@@ -498,7 +498,8 @@ alarms! {
     .lasting(60),
     SessionsEvicted = warning(
         "sessions_evicted",
-        "Sessions of absent clients were deleted, because their place, memory or disk was needed.",
+        "Sessions of absent clients were deleted or lost their oldest messages, because their place, \
+         memory or disk was needed.",
         "Raise the limit that the message names. Give clients with random IDs a clean session.",
     )
     .lasting(10 * 60),
