@@ -50,7 +50,9 @@ pub(crate) struct SourceConfig {
     /// `"$sites"` gives a message whenever the state of a site or hub changes.
     pub(crate) weida: String,
     /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
-    /// the rest. The default is `"#"`. Messages and requests on other topics are rejected.
+    /// the rest. The default is `"#"`. A request on another topic is rejected, and so is such a
+    /// message from a hub. At a path that only routes can read, a peer's message that none of them
+    /// matches is accepted and dead-lettered.
     pub(crate) topic: Option<OneOrMany<String>>,
     /// How the gateway receives. The default is `pull` for the only route at a path, if it has no
     /// `topic` and there is a weida listener. Otherwise it is `subscribe`.

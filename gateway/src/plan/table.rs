@@ -82,10 +82,11 @@ pub struct RouteOptions {
     /// Filters messages whose ID was delivered recently. IDs are tracked per sender and topic.
     pub dedup: Option<Dedup>,
     /// How long a message may stay in the gateway. The default is 10 s for requests and with
-    /// `delivery = "at-most-once"`. Other messages do not expire. A protocol's reference page may
-    /// state other defaults. An explicit value counts all time from the message's arrival: outages,
-    /// pauses, restarts, queues and the next gateway. Where a stream's server states when it stored
-    /// a message, it counts from then.
+    /// `delivery = "at-most-once"`. With ZeroMQ at either end, it is 30 s, and only for requests.
+    /// Live data for MQTT, such as QoS 0, expires after a minute unless it is retained.
+    /// At-least-once messages wait without a limit. An explicit value counts all time from the
+    /// message's arrival: outages, pauses, restarts, queues and the next gateway. Where a stream's
+    /// server states when it stored a message, it counts from then.
     pub timeout: Option<Time<1, YEAR>>,
     /// The confirmation that the destination must give before the source is acknowledged. The
     /// default is `receipt`. For a weida peer it is `accepted`, and for a destination without
