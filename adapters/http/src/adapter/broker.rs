@@ -21,7 +21,7 @@ use weida_engine::{Level, report};
 use weida_net::{BrokerClient, RouteConnections, ServerPool, connection_task};
 
 use super::probe::probe;
-use crate::client::connection::ClientMetrics;
+use crate::client::connection::{Client, ClientMetrics};
 use crate::codec::is_framing;
 use crate::config::broker::{BrokerOptions, Server, SinkConfig};
 use crate::routes::headers::is_local;
@@ -155,10 +155,11 @@ impl Adapter for HttpBroker {
         let scope = cx.metrics.with_label("broker", &*broker.name);
         let metrics = Arc::new(ClientMetrics::new(&scope));
         let pool = ServerPool::new(server.urls.clone(), broker.common.reconnect.into());
+        let connect_to = |url| Client::new(Arc::clone(&server), url, Arc::clone(&metrics));
         let client = ServerClient {
+            clients: server.urls.iter().map(connect_to).collect(),
             server,
             pool,
-            metrics,
         };
         RouteConnections::build(client, spec, &cx, spec.settings.drain_timeout)
     }
@@ -173,7 +174,7 @@ impl Adapter for HttpBroker {
 struct ServerClient {
     server: Arc<Server>,
     pool: ServerPool,
-    metrics: Arc<ClientMetrics>,
+    clients: Arc<[Client]>,
 }
 
 impl BrokerClient<HttpBroker> for ServerClient {
@@ -191,8 +192,8 @@ impl BrokerClient<HttpBroker> for ServerClient {
             let settings = &end.spec.settings;
             sink = Some(RouteSink::new(handle, encoder, &end.config, settings));
         }
-        let metrics = Arc::clone(&self.metrics);
-        let connector = RouteConnector::new(server, self.pool.clone(), metrics, sink);
+        let clients = Arc::clone(&self.clients);
+        let connector = RouteConnector::new(server, self.pool.clone(), clients, sink);
         Ok(connection_task(connector, &self.pool, cx))
     }
 

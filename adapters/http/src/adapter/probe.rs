@@ -47,7 +47,7 @@ async fn connect(broker: &BrokerConfig, options: &BrokerOptions) -> Result<Clien
     let server = Arc::new(Server::new(broker, options)?);
     let mut failure = ComponentError::new(NOT_CONNECTED);
     for url in &server.urls {
-        let client = Client::new(Arc::clone(&server), url, Arc::default(), None);
+        let client = Client::new(Arc::clone(&server), url, Arc::default());
         match client.probe().await {
             Ok(status)
                 if client.http.is_forwarded()

@@ -103,23 +103,30 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(
-        server: Arc<Server>,
-        url: &BrokerUrl,
-        metrics: Arc<ClientMetrics>,
-        route: Option<Completer>,
-    ) -> Self {
+    pub(crate) fn new(server: Arc<Server>, url: &BrokerUrl, metrics: Arc<ClientMetrics>) -> Self {
         let trust = Trust {
             gets_credentials: true,
             is_public_only: false,
         };
-        Self::with_trust(server, url, trust, metrics, route)
+        Self::with_trust(server, url, trust, metrics)
+    }
+
+    /// Creates a client that shares this one's connections, and has its own view of the server's health.
+    pub(crate) fn for_route(&self, route: Option<Completer>) -> Self {
+        Self {
+            server: Arc::clone(&self.server),
+            url: self.url.clone(),
+            http: self.http.for_route(route),
+            trust: self.trust,
+            unavailable: Mutex::default(),
+            metrics: Arc::clone(&self.metrics),
+        }
     }
 
     /// Creates a client for the target of a redirect.
     pub(super) fn redirected(&self, url: &BrokerUrl, trust: Trust) -> Self {
         let server = Arc::clone(&self.server);
-        Self::with_trust(server, url, trust, Arc::clone(&self.metrics), None)
+        Self::with_trust(server, url, trust, Arc::clone(&self.metrics))
     }
 
     fn with_trust(
@@ -127,7 +134,6 @@ impl Client {
         url: &BrokerUrl,
         trust: Trust,
         metrics: Arc<ClientMetrics>,
-        route: Option<Completer>,
     ) -> Self {
         let mut tls = server.tls.clone().unwrap_or_default();
         if !trust.gets_credentials {
@@ -146,7 +152,6 @@ impl Client {
             connect_timeout: server.connect_timeout,
             response_timeout: server.request_timeout,
             connections: metrics.connections.clone(),
-            route,
         };
         Self {
             http: HttpClient::new(HttpEndpoint::Url(url.clone()), options),

@@ -77,7 +77,8 @@ pub(crate) struct HttpOptions {
     /// How long the server may take to respond. The request is then sent again.
     #[default(Time::new(30 * SECOND))]
     pub(crate) request_timeout: Time<100, HOUR>,
-    /// The most connections, and therefore concurrent requests, of each route.
+    /// The most connections that each route uses at once, and therefore its concurrent requests.
+    /// The routes to this server share idle connections.
     #[default(Count::new(32))]
     pub(crate) max_connections: Count<1, 1024>,
 }

@@ -27,7 +27,7 @@ use weida_net::{
 use self::outbox::{NextRequest, Outbox};
 use self::request::RequestEncoder;
 use self::sender::{Sender, SentBatch};
-use crate::client::connection::{Client, ClientMetrics};
+use crate::client::connection::Client;
 use crate::client::redirect::Redirects;
 use crate::config::broker::{Server, SinkConfig};
 
@@ -47,7 +47,8 @@ const UNAVAILABLE: Disconnect =
 pub(crate) struct RouteConnector {
     server: Arc<Server>,
     pool: ServerPool,
-    metrics: Arc<ClientMetrics>,
+    /// One for each of the server's URLs. All routes to the server share their connections.
+    clients: Arc<[Client]>,
     /// `None` for a broker without routes.
     sink: Option<RouteSink>,
 }
@@ -56,13 +57,13 @@ impl RouteConnector {
     pub(crate) const fn new(
         server: Arc<Server>,
         pool: ServerPool,
-        metrics: Arc<ClientMetrics>,
+        clients: Arc<[Client]>,
         sink: Option<RouteSink>,
     ) -> Self {
         Self {
             server,
             pool,
-            metrics,
+            clients,
             sink,
         }
     }
@@ -73,12 +74,8 @@ impl Connector for RouteConnector {
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Client, Disconnect> {
         let route = self.sink.as_ref().map(|sink| sink.handle.completer());
-        let client = Client::new(
-            Arc::clone(&self.server),
-            url,
-            Arc::clone(&self.metrics),
-            route,
-        );
+        let shared = self.clients.iter().find(|client| client.url == *url);
+        let client = shared.expect("the pool has the same URLs").for_route(route);
         // A connection without a request would occupy a worker of a simple server.
         client.http.check_reachable().await?;
         if let Some(tokens) = &self.server.tokens {

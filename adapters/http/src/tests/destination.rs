@@ -260,6 +260,40 @@ async fn unordered_route_uses_all_connections_for_one_topic() {
 }
 
 #[tokio::test]
+async fn routes_share_idle_connections_and_have_their_own_limits() {
+    let broker = "url = 'http://ADDRESS'\nhttp.max_connections = 1";
+    let mut hook = Webhook::with_broker(broker, "# second route").await;
+    let mut second = hook.table.context().source(&"second".into()).unwrap();
+    let mut send_second = async |payload| {
+        second.push(None, message("t", payload));
+        second.acks(&mut Vec::new()).await;
+    };
+    hook.send("t", &["1"]).await;
+    let first = hook.expect("1").await;
+    send_second("2").await;
+    hook.expect("2").await.respond("204");
+    first.respond("204");
+
+    // The pool prefers the connection that has returned last, which depends on timing.
+    let mut peers = Vec::new();
+    for _ in 0..20 {
+        hook.send("t", &["3"]).await;
+        let request = hook.expect("3").await;
+        peers.push(request.peer);
+        request.respond("204");
+        let is_idle = || hook.table.counters("r").in_flight == 0;
+        assert!(eventually(is_idle, TIMEOUT).await);
+        send_second("4").await;
+        let request = hook.expect("4").await;
+        if peers.contains(&request.peer) {
+            return;
+        }
+        request.respond("204");
+    }
+    panic!("the routes have not shared a connection");
+}
+
+#[tokio::test]
 async fn hanging_server_causes_retries_and_no_dead_letter() {
     let mut hook = Webhook::start("").await;
     hook.send("t", &["1"]).await;

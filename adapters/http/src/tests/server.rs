@@ -180,6 +180,11 @@ impl Webhook {
             }),
             ..RouteSettings::default()
         };
+        if to.contains("# second route") {
+            let end = route_end("second", to, sink_caps(&spec, to).0, is_request);
+            spec.sinks.push(end);
+            table.add_route("second", settings.clone());
+        }
         table.add_route("r", settings);
         let cx = table.context();
         let source = cx.source(&"r".into()).unwrap();

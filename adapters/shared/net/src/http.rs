@@ -114,8 +114,6 @@ pub struct HttpOptions {
     pub response_timeout: Duration,
     /// Counts the connections that are opened for requests.
     pub connections: Counter,
-    /// The route whose status shows the progress of large requests.
-    pub route: Option<Completer>,
 }
 
 /// The reason why a request has no response.
@@ -147,8 +145,8 @@ pub enum HttpError {
 /// A client for one server.
 ///
 /// It opens a connection only if it has fewer than it has requests, so a caller limits the
-/// connections by limiting its concurrent requests. They close when the client and the bodies of
-/// its responses have been dropped.
+/// connections by limiting its concurrent requests. They close when the client, those that
+/// [share](Self::for_route) them, and the bodies of their responses have been dropped.
 #[derive(Debug)]
 pub struct HttpClient {
     /// The scheme and the authority that the pool sees.
@@ -158,8 +156,8 @@ pub struct HttpClient {
     options: Arc<HttpOptions>,
     pool: Arc<Pool>,
     uploads: UploadQueue,
-    /// The connections that have served a request since the last reset, and whether each is open.
-    served: Mutex<Vec<(CaptureConnection, Weak<()>)>>,
+    /// The route whose status shows the progress of large requests.
+    route: Option<Completer>,
 }
 
 impl HttpClient {
@@ -183,8 +181,22 @@ impl HttpClient {
             host,
             pool: Arc::new(pool),
             uploads: UploadQueue::new(),
-            served: Mutex::default(),
+            route: None,
             options,
+        }
+    }
+
+    /// Creates a client that shares this one's connections, so that an idle one serves any route.
+    /// The route's status shows the progress of large requests.
+    #[must_use]
+    pub fn for_route(&self, route: Option<Completer>) -> Self {
+        Self {
+            origin: self.origin.clone(),
+            host: self.host.clone(),
+            options: Arc::clone(&self.options),
+            pool: Arc::clone(&self.pool),
+            uploads: UploadQueue::new(),
+            route,
         }
     }
 
@@ -218,7 +230,7 @@ impl HttpClient {
     /// Makes later requests use new connections, which resolve the host name and read the TLS files
     /// again. The next request closes the idle connections, and the others close after their response.
     pub fn reset(&self) {
-        let mut served = self.served.lock();
+        let mut served = self.pool.served.lock();
         self.pool.connector.reset();
         served
             .drain(..)
@@ -317,7 +329,7 @@ impl HttpClient {
     /// Reports to the route that a body of `bytes` is leaving over `connection`.
     async fn report_upload(&self, connection: &CaptureConnection, bytes: usize) -> Infallible {
         if bytes >= MAX_UNSENT
-            && let Some(route) = &self.options.route
+            && let Some(route) = &self.route
             && let Some(progress) = progress(connection)
         {
             return progress.report_uploads(route.clone()).await;
@@ -350,7 +362,7 @@ impl HttpClient {
             retire(&connection);
         }
         if !usage.has_served.swap(true, Ordering::Relaxed) {
-            let mut served = self.served.lock();
+            let mut served = self.pool.served.lock();
             if usage.resets != self.pool.connector.resets() {
                 return retire(&connection);
             }
@@ -382,6 +394,8 @@ struct Pool {
     client: Client<BoxCloneSyncService<Uri, TokioIo<CountedStream>, Disconnect>, RequestBody>,
     connector: Arc<HttpConnector>,
     demand: Demand,
+    /// The connections that have served a request since the last reset, and whether each is open.
+    served: Mutex<Vec<(CaptureConnection, Weak<()>)>>,
     _tasks: DropGuard,
 }
 
@@ -426,6 +440,7 @@ impl Pool {
             client,
             connector,
             demand,
+            served: Mutex::default(),
             _tasks: tasks.drop_guard(),
         }
     }
