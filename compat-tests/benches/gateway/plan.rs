@@ -286,6 +286,24 @@ pub(crate) const CASES: &[Case] = &[
         2000,
         Metric::CpuTime,
     ),
+    device_case(
+        "devices, bridge, 6,000/s: p50",
+        Role::Bridge,
+        6000,
+        Metric::P50,
+    ),
+    device_case(
+        "devices, bridge, 6,000/s: p99",
+        Role::Bridge,
+        6000,
+        Metric::P99,
+    ),
+    device_case(
+        "devices, bridge, 6,000/s: CPU",
+        Role::Bridge,
+        6000,
+        Metric::CpuTime,
+    ),
     Case {
         name: "devices, bridge: highest rate without loss",
         unit: "messages/s",

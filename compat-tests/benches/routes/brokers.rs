@@ -96,6 +96,7 @@ impl Brokers {
         &self,
         bridge: &Process,
         path: Path,
+        window: u64,
         length: RunLength,
     ) -> BenchResult<Sample> {
         let port = self.nats.port;
@@ -121,14 +122,17 @@ impl Brokers {
         let flow = Flow {
             publisher,
             subscriber,
-            window: MAX_UNACKED,
+            window,
         };
         flow.measure(bridge, length).await
     }
 }
 
+/// Measures a gateway that has these `keys` in `[gateway]`, with `window` messages on their way.
 pub(crate) async fn gateway(
     path: Path,
+    window: u64,
+    keys: &str,
     length: RunLength,
     shared: &SharedBrokers,
 ) -> BenchResult<Sample> {
@@ -185,8 +189,11 @@ to = {to}"#
     if brokers.queue.is_some() {
         config += &format!("\n[[broker]]\nname = 'rabbit'\nprotocol = 'amqp091'\nurl = '{rabbit}'");
     }
-    let gateway = bench_gateway::start(&config).await;
-    brokers.measure(&gateway.process, path, length).await
+    let base = bench_gateway::BASE_CONFIG.replace("[gateway]", &format!("[gateway]\n{keys}"));
+    let gateway = bench_gateway::builder(&(base + &config)).start().await;
+    brokers
+        .measure(&gateway.process, path, window, length)
+        .await
 }
 
 /// Runs mq-bridge, the program to compare with. For each path, it uses 1, 2 or 4 workers, whichever
@@ -279,7 +286,7 @@ async fn mq_bridge(
         .spawn()
         .await
         .map_err(|error| format!("{error}; run `compat-tests/install benchmarks`"))?;
-    brokers.measure(&bridge, path, length).await
+    brokers.measure(&bridge, path, MAX_UNACKED, length).await
 }
 
 /// Returns the directory that `compat-tests/install` installs into.

@@ -6,6 +6,7 @@ use weida_testkit::load::RunLength;
 use super::brokers::{self, MqBridge, Path, SharedBrokers};
 use super::harness::{Case, Contender};
 use super::listener;
+use super::load::MAX_UNACKED;
 use crate::harness::BenchResult;
 
 /// The workload of a case.
@@ -19,6 +20,8 @@ pub(crate) enum Workload {
     ManyRoutes,
     /// From one broker to another.
     BrokerToBroker(Path),
+    /// From Mosquitto to a NATS subject, for a sender that has only this many messages on their way.
+    WaitingSender { window: u64 },
 }
 
 const fn case(
@@ -40,6 +43,14 @@ const fn case(
         },
         workload,
     }
+}
+
+const fn waiting_case(name: &'static str, window: u64) -> Case<Workload> {
+    let workload = Workload::WaitingSender { window };
+    let mut case = case(name, "batch_delay = \"0s\"", Some(0.9), workload);
+    case.unit = "messages/s";
+    case.better = Better::Higher;
+    case
 }
 
 pub(crate) const CASES: &[Case<Workload>] = &[
@@ -70,48 +81,50 @@ pub(crate) const CASES: &[Case<Workload>] = &[
     case(
         "NATS subject to NATS subject",
         "mq-bridge",
-        Some(1.0),
+        Some(0.5),
         Workload::BrokerToBroker(Path::SubjectToSubject),
     ),
     case(
         "Mosquitto to NATS subject, QoS 1",
         "mq-bridge",
-        Some(0.6),
+        Some(0.5),
         Workload::BrokerToBroker(Path::MqttToSubject),
     ),
     case(
         "Mosquitto to JetStream stream, QoS 1",
         "mq-bridge",
-        Some(0.6),
+        Some(0.5),
         Workload::BrokerToBroker(Path::MqttToStream),
     ),
     case(
         "Mosquitto with set_tcp_nodelay to JetStream stream, QoS 1",
         "mq-bridge",
-        None,
+        Some(0.5),
         Workload::BrokerToBroker(Path::NoDelayMqttToStream),
     ),
     case(
         "Mosquitto to RabbitMQ, QoS 1",
         "mq-bridge",
-        None,
+        Some(0.5),
         Workload::BrokerToBroker(Path::MqttToRabbit),
     ),
     case(
         "Mosquitto to Kafka, QoS 1",
         "mq-bridge",
-        Some(0.7),
+        Some(0.5),
         Workload::BrokerToBroker(Path::MqttToKafka),
     ),
     case(
         "Kafka to JetStream stream",
         "mq-bridge",
-        Some(0.7),
+        Some(0.5),
         Workload::BrokerToBroker(Path::KafkaToStream),
     ),
+    waiting_case("sender with 1 message in flight", 1),
+    waiting_case("sender with 20 messages in flight", 20),
 ];
 
-/// Takes one sample, in microseconds of CPU time per message.
+/// Takes one sample, in the unit of its case.
 pub(crate) async fn run(
     workload: Workload,
     contender: Contender,
@@ -128,7 +141,18 @@ pub(crate) async fn run(
         (Workload::ClientToSubject, Reference) => listener::nats_server_to_subject(length).await,
         (Workload::ManyRoutes, Ours) => listener::through_route(1, 999, length).await,
         (Workload::ManyRoutes, Reference) => listener::through_route(1, 0, length).await,
-        (Workload::BrokerToBroker(path), Ours) => brokers::gateway(path, length, shared).await,
+        (Workload::BrokerToBroker(path), Ours) => {
+            brokers::gateway(path, MAX_UNACKED, "", length, shared).await
+        }
+        (Workload::WaitingSender { window }, Ours | Reference) => {
+            let keys = if matches!(contender, Ours) {
+                ""
+            } else {
+                "batch_delay = '0s'"
+            };
+            let sample = brokers::gateway(Path::MqttToSubject, window, keys, length, shared).await;
+            return Ok(Some(sample?.rate));
+        }
         (Workload::BrokerToBroker(path), Reference) => {
             mq_bridge.measure(path, length, shared).await
         }

@@ -83,8 +83,8 @@ tenth of the run late.
 const ROUTES: &str = "
 CPU time per message, at full load with 64 B payloads. A route adds tracking, a loop check and a second
 publish to a direct delivery. nats-server's time includes the delivery. mq-bridge 1.2.0 runs with the
-fastest of 1, 2 and 4 workers. Routes to a subject are at-most-once. Routes from Mosquitto get small
-batches; waiting for more would delay acknowledgements until Mosquitto drops messages.
+fastest of 1, 2 and 4 workers. Routes to a subject are at-most-once. The rows for senders show the rate
+that is left with batching; its latency is in the rows for devices above.
 ";
 
 const AMQP: &str = "
