@@ -46,6 +46,7 @@
 
 pub mod admin;
 mod allocator;
+mod batching;
 pub mod cli;
 #[cfg(feature = "cluster")]
 pub mod cluster;

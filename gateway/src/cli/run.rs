@@ -13,6 +13,7 @@ use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 use super::{Exit, GlobalArgs, config_input, serving, terminal};
+use crate::batching;
 use crate::config::{Config, ConfigSource, Diagnostics, load_files, load_for_start};
 use crate::process::sockets::Sockets;
 use crate::process::{ExitReport, ExitStatus, Inherited, ServiceManager, Started};
@@ -101,9 +102,13 @@ pub(super) fn runtime(config: &Config) -> Result<Runtime, Exit> {
     if config.gateway.worker_threads.get() > 0 {
         builder.worker_threads(config.gateway.worker_threads.get());
     }
+    let wait_for_batch = batching::before_park(config.gateway.batch_delay.get());
     builder
         .thread_stack_size(weida_expr::THREAD_STACK_BYTES)
-        .on_thread_park(weida_expr::release_document)
+        .on_thread_park(move || {
+            weida_expr::release_document();
+            wait_for_batch();
+        })
         .enable_all()
         .build()
         .map_err(|error| terminal::fail_with(format!("failed to start the async runtime: {error}")))

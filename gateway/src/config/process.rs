@@ -57,6 +57,11 @@ pub struct GatewayTable {
     /// The number of worker threads. 0 means one per core.
     #[default(Count::new(0))]
     pub worker_threads: Count<0, 1024>,
+    /// The longest time for which a busy gateway waits to handle messages in a batch, which saves
+    /// processor time. It does not wait at low rates, for requests, for messages to its own clients,
+    /// or if that would slow a sender or a destination. `"0s"` turns this off.
+    #[default(Time::new(1))]
+    pub batch_delay: Time<0, 20>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

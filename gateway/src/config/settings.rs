@@ -24,6 +24,7 @@ const RESTART_KEYS: &[&str] = &[
     "gateway.name",
     "gateway.data_dir",
     "gateway.worker_threads",
+    "gateway.batch_delay",
     "identity.key_file",
     "identity.cert_file",
     "store.engine",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_engine::adapter::{DeadLetterOverflow, Replies, SinkOrder, Spread};
+use weida_engine::adapter::{DeadLetterOverflow, Replies, RoleKind, SinkOrder, Spread};
 use weida_engine::config::{Count, Size};
 use weida_engine::engine::{
     DeadLetterTarget, DedupSettings, Lifetime, Ordering, OwnKeys, Rate, RequestSettings,
@@ -75,6 +75,13 @@ impl RouteDraft {
     fn polls(&self) -> bool {
         let makes_calls = self.sends_requests || self.sink.replies == Replies::ToMessages;
         makes_calls && self.source.origin.flow.tick_period().is_some()
+    }
+
+    /// Returns whether each message goes to the `[[listener]]` that `to` names.
+    fn sends_to_listener(&self) -> bool {
+        let is_listener =
+            self.to.adapter.role == RoleKind::Listener && !self.to.instance.is_empty();
+        is_listener && self.summary_period().is_none()
     }
 
     fn is_ordered(&self) -> bool {
@@ -184,6 +191,10 @@ impl RouteDraft {
                 header: dedup.header.as_str().into(),
             }),
             report: options.report.as_ref().and_then(Report::settings),
+            is_interactive: route.is_request
+                || options.reply.to.is_some()
+                || self.sends_to_listener(),
+            has_internal_source: self.source.own_path.is_some() || self.own_source.is_some(),
             ..RouteSettings::default()
         }
     }

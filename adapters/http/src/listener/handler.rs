@@ -122,6 +122,7 @@ impl RequestError {
 }
 
 pub(super) async fn handle(connection: Arc<Connection>, request: Request<Incoming>) -> Response {
+    weida_engine::traffic::mark_interactive();
     let (head, body) = request.into_parts();
     let settings = connection.listener.settings();
     let response = match connection.log_in(&settings, &head.headers).await {

@@ -74,6 +74,7 @@ use crate::message::outcome::{Outcome, Reason};
 use crate::message::resync::Resync;
 use crate::message::route_id::RouteId;
 use crate::metrics::{LatencyCounts, RouteState};
+use crate::traffic::{self, Meter};
 
 /// How often [`Engine::finished`] checks the route.
 const FINISHED_POLL: Duration = Duration::from_millis(5);
@@ -179,6 +180,7 @@ struct Inner {
 /// The state machine, and the tasks that wait for it.
 pub(crate) struct Shared {
     pub(crate) core: RouteCore,
+    meter: &'static Meter,
     filter: Option<Arc<dyn RouteFilter>>,
     requests: Option<(RequestService, RequestSettings)>,
     source_state: (ConnectionState, Instant),
@@ -275,6 +277,7 @@ impl Engine {
         Self(Arc::new(Inner {
             shared: Mutex::new(Shared {
                 core,
+                meter: Meter::assign(),
                 filter: None,
                 requests: None,
                 source_state: (ConnectionState::Connected, now),
@@ -957,6 +960,10 @@ impl RouteEnds {
         let polled = self.engine().update_locked(shared, |shared, now| {
             shared.core.take(out, max, now);
             if out.len() > before {
+                shared.meter.count_sent(out.len() - before);
+                if self.0.settings.is_interactive {
+                    traffic::mark_interactive();
+                }
                 return Poll::Ready(Some(out.len() - before));
             }
             shared.register_sink(cx.waker(), true);

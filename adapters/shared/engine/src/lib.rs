@@ -17,6 +17,7 @@
 //! | [`config`] | Configuration values, secrets and diagnostics |
 //! | [`store`] | The interface to the gateway's storage |
 //! | [`metrics`](mod@metrics) | Metric names |
+//! | [`traffic`] | What the process is carrying, for the gateway's batching |
 //! | `cluster` | A cluster's replicated log, with the feature of that name |
 //!
 //! # Example
@@ -59,6 +60,7 @@ pub mod message;
 pub mod metrics;
 pub mod sink;
 pub mod store;
+pub mod traffic;
 
 #[cfg(feature = "test-util")]
 pub use adapter::memory::MemoryRouteTable;

@@ -131,6 +131,8 @@ impl Codec for EnvelopeCodec {
 
     /// Encodes a message in a queue, which already has its destination topic.
     fn encode(envelope: &Envelope) -> Option<Outgoing> {
+        // The queue calls this for each delivery to a peer, and for no other purpose.
+        weida_engine::traffic::mark_interactive();
         let topic = Some(envelope.topic.as_str()).filter(|topic| !topic.is_empty());
         let origin = encode_origin(&envelope.via, listener(&envelope.session));
         let mut meta = encode(envelope, topic.map(str::to_owned), origin)?;

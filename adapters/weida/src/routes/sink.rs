@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use weida::Publisher;
 use weida_engine::adapter::{FanOut, TopicDrops};
 use weida_engine::engine::Unroutable;
+use weida_engine::traffic;
 use weida_engine::{ConnectionState, Delivery, Outcome, Refusal, RouteId, SinkHandle};
 
 pub(crate) use self::push::PushSink;
@@ -111,6 +112,9 @@ impl Publishers {
     ) -> Result<Outcome, SendFailure> {
         let envelope = &delivery.envelope;
         let (mut copies, mut dropped) = self.gateways.publish(delivery, &topic);
+        if copies > 0 {
+            traffic::mark_interactive();
+        }
         if self
             .plain
             .iter()
@@ -135,6 +139,9 @@ impl Publishers {
                 let reason = "the message is larger than a subscriber's buffer";
                 return Err(SendFailure::refused(Refusal::TooLarge, reason));
             };
+            if published.copies > 0 {
+                traffic::mark_interactive();
+            }
             copies += published.copies;
             // A subscriber that the ACL denies counts as absent, not as slow.
             dropped += published.dropped - published.declined;

@@ -47,6 +47,9 @@ impl LocalCounters {
         metrics
             .packets_out(PacketType::PubAck)
             .add(pubacks_out.into());
+        if sent != [0; 3] {
+            weida_engine::traffic::mark_interactive();
+        }
         for (qos, (accepted, sent)) in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce]
             .into_iter()
             .zip(accepted.into_iter().zip(sent))

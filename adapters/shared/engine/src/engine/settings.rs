@@ -117,6 +117,11 @@ pub struct RouteSettings {
     pub dedup: Option<DedupSettings>,
     /// Report by exception, for the messages that have a [`sample`](crate::Envelope::sample).
     pub report: Option<ReportSettings>,
+    /// Whether the route sends requests, or sends to the clients of a listener. See
+    /// [`mark_interactive`](crate::traffic::mark_interactive).
+    pub is_interactive: bool,
+    /// Whether the route's messages come from other routes, which have [counted](crate::traffic) them.
+    pub has_internal_source: bool,
     /// Whether every outcome is reported to the source without a retry, for tests of adapters.
     pub pass_through: bool,
 }
@@ -165,6 +170,8 @@ impl Default for RouteSettings {
             rate: None,
             dedup: None,
             report: None,
+            is_interactive: false,
+            has_internal_source: false,
             pass_through: false,
         }
     }

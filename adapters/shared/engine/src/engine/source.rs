@@ -62,12 +62,17 @@ struct ActiveSource {
     outstanding: usize,
     is_sender_blocked: bool,
     has_room: bool,
+    /// Whether another route has counted the messages as [traffic](crate::traffic).
+    is_internal: bool,
     requests: Option<OpenRequests>,
 }
 
 impl ActiveSource {
     /// Moves the pushed messages into the route.
     fn pass_on(&mut self, shared: &mut Shared, now: Instant) {
+        if !self.is_internal {
+            shared.meter.count_received(self.pushed.len());
+        }
         shared
             .core
             .append_to_backlog(self.id, &mut self.pushed, now);
@@ -596,6 +601,7 @@ impl SourceHandle {
                 outstanding: 0,
                 is_sender_blocked: false,
                 has_room: false,
+                is_internal: ends.0.settings.has_internal_source,
                 requests: None,
             })
         });

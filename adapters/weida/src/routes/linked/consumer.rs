@@ -103,6 +103,7 @@ async fn send(
         tokio::select! {
             biased;
             Some(LocalDelivery { message, result, memory, .. }) = deliveries.recv(), if has_room => {
+                weida_engine::traffic::mark_interactive();
                 let topic = message.topic.as_str();
                 let key = message.ordering_key.as_deref().unwrap_or(topic.as_bytes());
                 let key = hasher.hash_one(key);
