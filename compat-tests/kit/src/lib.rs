@@ -11,18 +11,19 @@
 //! | Script an MQTT client | [`raw_mqtt`] |
 //! | Script a NATS server or client | [`nats_wire`] |
 //! | Wait for a condition | [`eventually`] |
-//! | Use virtual time with real sockets | [`SteppedClock`], [`skip_time`] |
+//! | Use virtual time with real sockets | `SteppedClock`, `skip_time` |
 //! | Reserve a port for a server that starts late or restarts | [`free_port`], [`free_address`] |
 //! | Inject network faults | [`TcpRelay`], [`UdpRelay`], [`SilentPort`] |
 //! | Record events for failure output | [`Transcript`] |
 //! | Send the messages of a route through a path | [`split`] |
-//! | Test an implementation of `Store` | [`store_contract`] |
+//! | Test an implementation of `Store` | `store_contract` |
 //! | Generate certificates | [`TestCa`] |
 //! | Extract commands from the README and `docs/` | [`book`] |
 //! | Generate load for a benchmark | [`load`] |
 
 pub mod book;
 pub mod certs;
+#[cfg(feature = "test-util")]
 mod clock;
 mod command;
 mod environment;
@@ -41,11 +42,13 @@ pub mod relay;
 mod settings;
 mod silent_port;
 pub mod split;
+#[cfg(feature = "test-util")]
 pub mod store_contract;
 pub mod transcript;
 mod wait;
 
 pub use certs::{TestCa, TestCert, crypto_provider};
+#[cfg(feature = "test-util")]
 pub use clock::{SteppedClock, skip_time};
 pub use command::run_command;
 pub use environment::clean_command;

@@ -257,8 +257,7 @@ fn installed_programs_have_no_test_features() {
     }
     for package in metadata().workspace_packages() {
         for dependency in &package.dependencies {
-            let is_shipped =
-                dependency.kind != DependencyKind::Development && package.name != "weida-testkit";
+            let is_shipped = dependency.kind != DependencyKind::Development;
             let features = &dependency.features;
             assert!(
                 !is_shipped || features.iter().all(|feature| feature != "test-util"),
