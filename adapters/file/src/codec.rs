@@ -45,6 +45,14 @@ impl Format {
         }
     }
 
+    /// Returns the bytes that end a record.
+    pub(crate) const fn line_break(&self) -> &'static [u8] {
+        match self {
+            Self::JsonLines => b"\n",
+            Self::Csv { .. } => b"\r\n",
+        }
+    }
+
     /// Returns the bytes with which every file of this format starts.
     pub(crate) fn signature(&self) -> &[u8] {
         match self {

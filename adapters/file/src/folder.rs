@@ -50,6 +50,8 @@ pub(crate) struct Folder {
     /// By the [key](Entry::key) of each file that this process has created or found, the folder in
     /// which it was.
     found_in: HashMap<u64, RootId>,
+    /// A crash can have cut only those files that have not changed since.
+    created_at: SystemTime,
     /// When the last sweep began. Files that have not changed since are still the gateway's.
     swept_at: Option<SystemTime>,
 }
@@ -62,6 +64,7 @@ impl Folder {
             ledger: Ledger::new(path, data_dir),
             checked: HashMap::new(),
             found_in: HashMap::new(),
+            created_at: SystemTime::now(),
             swept_at: None,
         }
     }
@@ -117,7 +120,7 @@ impl Folder {
                 parent.sync_all()?;
             }
             if let Err(error) = file.write_all(content).and_then(|()| file.sync_data()) {
-                // If this fails too, the next write repairs the file.
+                // If this fails too, the next write ends the line.
                 let _: io::Result<()> = file.set_len(length);
                 // No retry would help at the limit of the file system, such as 4 GiB on FAT32.
                 if error.kind() == io::ErrorKind::FileTooLarge && length > 0 {
@@ -138,7 +141,7 @@ impl Folder {
     fn usable_length(
         &mut self,
         name: &str,
-        file: &File,
+        mut file: &File,
         format: &Format,
     ) -> Result<Option<u64>, Outage> {
         let metadata = file.metadata()?;
@@ -161,6 +164,14 @@ impl Folder {
         if !self.ledger.has(name, file).map_err(Outage::Ledger)? {
             self.set_checked(metadata.ino(), length, false);
             return Ok(None);
+        }
+        // An editor may have dropped the line break after a record that was acknowledged.
+        if metadata.modified()? > self.created_at {
+            file.write_all(format.line_break())?;
+            let length = length + format.line_break().len() as u64;
+            let is_whole = tail::whole_length(file, length, format)? == length;
+            self.set_checked(metadata.ino(), length, is_whole);
+            return Ok(is_whole.then_some(length));
         }
         file.set_len(whole)?;
         warn!(file = ?Untrusted(name), bytes = length - whole, "removed an incomplete record");

@@ -70,6 +70,19 @@ fn half_a_record_is_removed_wherever_a_crash_has_cut_it() {
 }
 
 #[test]
+fn record_whose_line_break_an_editor_has_dropped_stays() {
+    let mut fixture = Fixture::new();
+    fixture.write(&csv("a"), "log.csv", "1\r\n").unwrap();
+    fixture.write(&csv("a"), "log.csv", "2\r\n").unwrap();
+    let mut edited = File::create(fixture.path("log.csv")).unwrap();
+    edited.write_all(b"a\r\n1\r\n2").unwrap();
+    // The file system's clock can be a few milliseconds behind.
+    edited.set_modified(SystemTime::now()).unwrap();
+    fixture.write(&csv("a"), "log.csv", "3\r\n").unwrap();
+    assert_eq!(fixture.read("log.csv"), "a\r\n1\r\n2\r\n3\r\n");
+}
+
+#[test]
 fn other_columns_and_the_unfinished_files_of_others_get_a_successor() {
     let mut fixture = Fixture::new();
     fs::write(fixture.path("log.csv"), "a\r\nby hand").unwrap();
