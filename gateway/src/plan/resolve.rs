@@ -272,7 +272,7 @@ fn resolve(
     let mut route = route(&draft, feed, &templates, pipeline.as_ref(), max_bytes, out);
     route.arrival_columns = stamps.columns().to_vec();
     let mut settings = draft.settings(&route, own.own_keys());
-    if own.is_reader() && draft.options.timeout.is_none() {
+    if own.source.own_path.is_some() && draft.options.timeout.is_none() {
         settings.writers_timeout = feed.timeout;
     }
     Some(Resolved {

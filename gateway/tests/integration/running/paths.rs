@@ -125,25 +125,52 @@ async fn dead_letter_of_a_reader_is_replayed_only_there() {
     );
 }
 
-/// An MQTT 5 subscriber receives the rest of the time as the Message Expiry Interval.
-#[tokio::test(flavor = "multi_thread")]
-async fn timeout_of_a_writer_binds_its_readers() {
-    let routes = format!("timeout = '1h'\n{}", reader("out", "pattern = 'subscribe'"));
-    let gateway = Gateway::run(&config("publish", &routes)).await;
+fn mqtt5_subscriber(gateway: &Gateway) -> MqttStream {
     let mut out = MqttStream::new(TcpStream::connect(gateway.mqtt_address()).unwrap());
     assert_eq!(out.connect("out"), 0);
     out.send(0x82, b"\0\x01\0\0\x05out/#\0");
     out.receive(0x90);
-    let mut device = Client::connect(gateway.mqtt_port, "device").await;
-    device.send(&publish(TOPIC, 1, b"x")).await;
+    out
+}
 
-    let message = out.receive(0x30);
+/// An MQTT 5 subscriber receives the rest of the time as the Message Expiry Interval.
+fn assert_expires_in_an_hour(message: &[u8]) {
     let after_topic = &message[2 + usize::from(message[1])..];
     let [_length, 0x02, 0, 0, high, low, ..] = *after_topic else {
         panic!("the first property is not the expiry: {message:?}");
     };
     let seconds = u16::from_be_bytes([high, low]);
     assert!((3000..=3600).contains(&seconds), "{seconds}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn timeout_of_a_writer_binds_its_readers() {
+    let routes = format!("timeout = '1h'\n{}", reader("out", "pattern = 'subscribe'"));
+    let gateway = Gateway::run(&config("publish", &routes)).await;
+    let mut out = mqtt5_subscriber(&gateway);
+    let mut device = Client::connect(gateway.mqtt_port, "device").await;
+    device.send(&publish(TOPIC, 1, b"x")).await;
+    assert_expires_in_an_hour(&out.receive(0x30));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn timeout_of_a_queues_writer_binds_the_earlier_backlog_of_its_consumer() {
+    let direct = "from = { listener = 'mqtt', topic = 'plant/#' }\noverflow = 'spill'";
+    let consumer = "from = { weida = '/plant', pattern = 'queue' }\noverflow = 'spill'";
+    let routes = format!(
+        "timeout = '1h'
+         [[route]]
+         name = 'out'
+         to = {{ listener = 'mqtt', topic = 'out/{{topic}}' }}
+         {direct}"
+    );
+    let gateway = Gateway::run(&config("queue", &routes).replacen("plant/#", "other/#", 1)).await;
+    gateway.stdout_of("routes pause out");
+    send(&gateway, 0..1).await;
+    gateway.reload_with(direct, consumer).await;
+    let mut out = mqtt5_subscriber(&gateway);
+    gateway.stdout_of("routes resume out");
+    assert_expires_in_an_hour(&out.receive(0x30));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -210,6 +210,8 @@ impl QueueReader {
     fn push(&mut self, delivery: LocalDelivery<Envelope>) {
         let mut copy = self.copier.copy(&delivery.message, &delivery.message.topic);
         copy.source_mode = SourceMode::Redelivers;
+        // The message has its own deadline, unlike those that the route had before it read the path.
+        copy.terms.from_writer = Some(weida_engine::WriterKeys::default());
         let tag = self.results.insert(delivery.result) as AckTag;
         self.source.push(Some(tag), copy);
     }
