@@ -15,17 +15,17 @@ pub(super) const HEADLINES: [Headline; 5] = [
     Headline {
         benchmark: "routes",
         case: "Mosquitto to RabbitMQ, QoS 1",
-        label: "Mosquitto to RabbitMQ, CPU time per message",
+        label: "A flood from Mosquitto to RabbitMQ: CPU time per message, without the brokers",
     },
     Headline {
         benchmark: "gateway",
         case: "devices, bridge, 2,000/s: CPU",
-        label: "Bridge 2,000 MQTT messages/s, CPU time per message",
+        label: "Bridge 2,000 single readings a second: CPU time for each, with the brokers",
     },
     Headline {
-        benchmark: "gateway",
-        case: "devices, listener, 8,000/s: p50",
-        label: "Serve 500 devices at 8,000 messages/s, median latency",
+        benchmark: "links",
+        case: "backlog, cellular",
+        label: "Send a site's backlog to its hub over a cellular line",
     },
     Headline {
         benchmark: "mqtt",
@@ -33,9 +33,9 @@ pub(super) const HEADLINES: [Headline; 5] = [
         label: "Log in 8,000 devices at once, with Mosquitto's password hashes",
     },
     Headline {
-        benchmark: "mqtt",
-        case: "19,000 connections: memory",
-        label: "19,000 MQTT clients without TLS, memory",
+        benchmark: "gateway",
+        case: "memory of an idle process with one MQTT bridge",
+        label: "Memory of an idle bridge, our worst result",
     },
 ];
 
