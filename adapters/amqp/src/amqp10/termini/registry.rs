@@ -40,8 +40,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 pub struct TerminusRegistry {
     storage: Arc<TerminusStore>,
     clock: StoreClock,
-    /// The start of the absence of a link whose row does not have one, as after a crash.
-    loaded_at: u64,
     state: Mutex<RegistryState>,
     /// Signals that messages may have been orphaned.
     orphaned: watch::Sender<()>,
@@ -147,7 +145,6 @@ impl TerminusRegistry {
     pub async fn load(store: Arc<dyn Store>, clock: StoreClock) -> Result<Arc<Self>, StoreError> {
         let registry = Self {
             storage: Arc::new(TerminusStore::new(store)),
-            loaded_at: clock.millis(Instant::now()),
             clock,
             state: Mutex::default(),
             orphaned: watch::Sender::new(()),
@@ -167,7 +164,14 @@ impl TerminusRegistry {
                     continue;
                 };
                 match rows::decode_row::<TerminusRow>(&key, &value) {
-                    Ok(row) => {
+                    Ok(mut row) => {
+                        // The link was attached during a crash, or an earlier release stored no time.
+                        // Its absence starts now, and must not start again at the next restart.
+                        if row.left_at.is_none() {
+                            row.left_at = Some(registry.clock.millis(Instant::now()));
+                            let value = rows::encode_row(&key, &row);
+                            registry.storage.enqueue(key, Some(value));
+                        }
                         let expires_at = registry.expiry(&row);
                         let mut state = registry.state.lock();
                         state.insert(link, row, expires_at, false);
@@ -197,11 +201,9 @@ impl TerminusRegistry {
         Ok(Arc::new(registry))
     }
 
-    /// Returns when a detached link expires. One that was attached during a crash counts from now.
+    /// Returns when a detached link expires.
     fn expiry(&self, row: &TerminusRow) -> Option<Instant> {
-        let left_at = row
-            .left_at
-            .unwrap_or_else(|| self.clock.millis(Instant::now()));
+        let left_at = row.left_at?;
         let lifetime = u64::from(row.life_secs?) * 1000;
         Some(self.clock.instant(left_at.saturating_add(lifetime)))
     }
@@ -455,10 +457,7 @@ impl TerminusRegistry {
     }
 
     fn absence(&self, terminus: &Terminus) -> Option<Duration> {
-        if terminus.is_attached {
-            return None;
-        }
-        let left_at = terminus.row.left_at.unwrap_or(self.loaded_at);
+        let left_at = terminus.row.left_at?;
         Some(self.clock.age(left_at, Instant::now()))
     }
 

@@ -263,6 +263,26 @@ async fn only_links_that_are_long_absent_are_purged() {
     harness.shutdown().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn absence_after_a_crash_starts_only_once() {
+    let store = store();
+    let harness = Harness::start(&store).await;
+    let (attached, _) = harness.open("crashed", None).await;
+    // Nothing writes the detach after the shutdown.
+    harness.shutdown().await;
+    drop(attached);
+    let mut stored = Vec::new();
+    for _ in 0..3 {
+        stored.push(store.scan(all_termini(), 10).await.unwrap());
+        let harness = Harness::start(&store).await;
+        assert!(harness.termini.links()[0].absence.is_some());
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        harness.shutdown().await;
+    }
+    assert_ne!(stored[0], stored[1]);
+    assert_eq!(stored[1], stored[2]);
+}
+
 /// An operator can delete a detached link, but not an attached one.
 #[tokio::test(start_paused = true)]
 async fn only_detached_links_can_be_deleted() {
