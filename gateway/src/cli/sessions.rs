@@ -100,6 +100,13 @@ enum Command {
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<Exit, Exit> {
+    let is_list = matches!(arguments.command, None | Some(Command::List(_)));
+    if arguments.list.listener.is_some() && !is_list {
+        return Err(terminal::usage(
+            "--listener applies only to the list, and this command would act at every listener: \
+             remove it, or end single sessions with `sessions end`",
+        ));
+    }
     let client = AdminClient::new(global, &arguments.admin)?;
     match arguments.command {
         None => list(&client, &arguments.list),

@@ -96,6 +96,8 @@ fn print_once(client: &AdminClient, as_json: bool) -> Exit {
     }
     // A caller without a token may get only the probes.
     let parsed = match status.status {
+        // JSON is passed on, also from a later release that has further alarms.
+        200 if as_json => serde_json::from_str(&status.body).unwrap_or_default(),
         200 => match client.parse::<Status>(&status) {
             Ok(parsed) => parsed,
             Err(code) => return code,

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 use weida_engine::adapter::AnyEnd;
+use weida_engine::config::outside_placeholders;
 
 use super::RouteConfig;
 
@@ -56,7 +57,7 @@ fn summary(end: &AnyEnd) -> String {
     // A query is long, and does not say where messages go.
     let path = table["path"]
         .as_str()
-        .and_then(|path| path.split('?').next());
+        .and_then(|path| path.split(outside_placeholders('?')).next());
     words.extend(path.map(str::to_owned));
     words.join(" ")
 }

@@ -355,6 +355,11 @@ async fn purge_of_absent_sessions_spares_connected_clients() {
 
     gateway.assert_output("sessions --absent 30d", 0, "no sessions");
     gateway.assert_output("sessions purge", 2, "PRINCIPAL");
+    gateway.assert_output(
+        "sessions --listener other purge --absent 0s",
+        2,
+        "every listener",
+    );
     for (arguments, count) in [
         ("purge --absent 30d", 0),
         ("--absent 30d purge anonymous", 0),

@@ -231,6 +231,7 @@ fn check_names_the_time_limit_and_the_key_that_lifts_it() {
             "",
             Some(minute),
         ),
+        (topic, "retain = 'strip'", Some("after a minute; `overflow")),
         (topic, "overflow = 'spill'", None),
         (topic, "timeout = '20s'", Some("waits at most 20s")),
         ("from = { broker = 'rabbit', queue = 'in' }", "", None),
@@ -255,10 +256,25 @@ fn check_names_the_time_limit_and_the_key_that_lifts_it() {
         );
         assert_eq!(
             printed.contains("minute"),
-            expected == Some(minute),
+            expected.is_some_and(|text| text.contains("minute")),
             "{printed}"
         );
     }
+}
+
+#[test]
+fn check_shows_the_whole_path_of_a_webhook_without_its_query() {
+    let folder = tempfile::tempdir().unwrap();
+    let config = r#"broker = [{ name = "hook", url = "http://localhost" },
+                              { name = "plant", url = "mqtt://localhost" }]
+        [[route]]
+        name = "r"
+        from = { broker = "plant", topic = "a/#" }
+        to = { broker = "hook", path = "/{json.ok ? 'a' : 'b'}/x?site=7" }"#;
+    std::fs::write(folder.path().join("hook.toml"), config).unwrap();
+    let output = check(folder.path(), &["--config", "hook.toml"]);
+    let ends = "plant a/# → hook /{json.ok ? 'a' : 'b'}/x\n";
+    assert!(stdout(&output).contains(ends), "{output:?}");
 }
 
 #[test]

@@ -602,7 +602,7 @@ fn fake_admin_server(
 fn status_handles_missing_and_wrong_tokens() {
     let folder = tempfile::tempdir().unwrap();
     let ready = r#"{"ready":true,"reasons":[],"checks":{}}"#;
-    let page = r#"{"name":"plant-7","routes":[]}"#;
+    let page = r#"{"name":"plant-7","alarms":[{"code":"of_a_later_release"}]}"#;
     let responses = |last| vec![(200, "ok\n"), (200, ready), last];
     std::fs::write(folder.path().join("token"), "not-the-token\n").unwrap();
     let run_status = |url: &str, flags: &[&str]| {

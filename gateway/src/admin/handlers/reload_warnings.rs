@@ -1,6 +1,9 @@
 //! Finds the effects of a reload that the list of changed keys does not show.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+
+use tokio::time::Instant;
+use weida_engine::metrics::RouteState;
 
 use crate::monitor::GatewayState;
 use crate::route::OwnedState;
@@ -9,18 +12,41 @@ use crate::route::OwnedState;
 pub(super) struct StateBeforeReload {
     /// The state of the running routes. A removed route drains in the background, so its messages in
     /// memory could not be counted afterwards.
-    running: Vec<OwnedState>,
+    running: Vec<RunningState>,
     /// The IDs whose state was already unused.
     orphans: HashSet<String>,
+}
+
+struct RunningState {
+    owned: OwnedState,
+    /// Whether it includes messages in memory, which the route may still return to their source.
+    is_estimate: bool,
 }
 
 impl StateBeforeReload {
     pub(super) fn new(state: &GatewayState) -> Self {
         let routes = state.routes();
-        let ids: HashSet<&str> = routes.iter().map(|route| route.id().as_str()).collect();
+        let by_id = routes.iter().map(|route| (route.id().as_str(), route));
+        let by_id = HashMap::<_, _>::from_iter(by_id);
         let registry = state.started_registry();
-        let mut running = registry.map_or_else(Vec::new, |registry| registry.owned_state(true));
-        running.retain(|owned| ids.contains(owned.route.as_str()));
+        let mut running = Vec::new();
+        for mut owned in registry
+            .iter()
+            .flat_map(|registry| registry.owned_state(true))
+        {
+            let Some(route) = by_id.get(owned.route.as_str()) else {
+                continue;
+            };
+            let stored = route.shared().stored_messages();
+            // Such a route delivers the messages in its memory when it is removed.
+            if let (RouteState::Idle | RouteState::Flowing, _) = route.state(Instant::now()) {
+                owned.messages = stored;
+            }
+            if owned.messages > 0 || !owned.source_state.is_empty() {
+                let is_estimate = owned.messages > stored;
+                running.push(RunningState { owned, is_estimate });
+            }
+        }
         Self {
             running,
             orphans: state.orphans().into_iter().map(|(id, _)| id).collect(),
@@ -35,11 +61,14 @@ impl StateBeforeReload {
         };
         let routes = config.routes.iter().chain(&config.disabled_routes);
         let ids: HashSet<&str> = routes.map(|config| config.route.id.as_str()).collect();
-        for owned in self.running {
+        for RunningState { owned, is_estimate } in self.running {
             if !ids.contains(owned.route.as_str()) {
                 let id = &owned.route;
                 let left = owned.orphan_alarm();
-                warnings.push(format!("`{id}` was removed or renamed, and leaves {left}"));
+                let leaves = if is_estimate { "may leave" } else { "leaves" };
+                warnings.push(format!(
+                    "`{id}` was removed or renamed, and {leaves} {left}"
+                ));
                 self.orphans.insert(owned.route);
             }
         }

@@ -178,16 +178,17 @@ fn time_limit(route: &RouteConfig) -> Option<String> {
             "a message waits at most {}, the route's `timeout`",
             humantime::format_duration(timeout)
         )),
-        Lifetime::ShortUnless(_)
+        Lifetime::ShortUnless(retain_headers)
             if may_get_qos_0 && !route.settings.plan.keeps_unacknowledged() =>
         {
-            let limit =
-                "QoS 0 and core NATS messages expire after a minute, unless they are retained";
-            Some(if advice::can_spill(route) && !route.accepts_loss() {
-                format!("{limit}; `overflow = \"spill\"` keeps them")
-            } else {
-                limit.to_owned()
-            })
+            let mut text = "QoS 0 and core NATS messages expire after a minute".to_owned();
+            if !retain_headers.is_empty() {
+                text += ", unless they are retained";
+            }
+            if advice::can_spill(route) && !route.accepts_loss() {
+                text += "; `overflow = \"spill\"` keeps them";
+            }
+            Some(text)
         }
         Lifetime::ShortUnless(_) | Lifetime::Unlimited => None,
     }

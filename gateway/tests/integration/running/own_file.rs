@@ -90,6 +90,24 @@ fn reload_names_the_variable_that_overrides_an_edit() {
 }
 
 #[test]
+fn reload_reports_no_backlog_for_a_message_in_flight() {
+    let mut gateway = with_admin_address();
+    gateway.edit("'in' }", "'t' }");
+    gateway.edit("when = 'json.temp > 30'", "overflow = 'block'");
+    gateway.start();
+    let mut subscriber = gateway.client("s");
+    subscriber.send(0x82, b"\0\x01\0\0\x03out\x01");
+    subscriber.receive(0x90);
+    let mut device = gateway.client("d");
+    device.publish();
+    subscriber.receive(0x32);
+
+    gateway.edit("name = 'hot'", "name = 'warm'");
+    let (code, text) = run(&gateway, "reload");
+    assert!(code == 0 && !text.contains("stored messages"), "{text}");
+}
+
+#[test]
 fn command_for_a_copy_does_not_reach_the_original() {
     let mut gateway = with_admin_address();
     gateway.start();
