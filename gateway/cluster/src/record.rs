@@ -14,7 +14,7 @@ use weida_engine::cluster::MAX_RECORD_BYTES;
 use weida_engine::store::{Batch, Write};
 
 /// The format version of the log's records and of the rows in them. It equals that of the store.
-pub const FORMAT_VERSION: u8 = 5;
+pub const FORMAT_VERSION: u8 = 6;
 /// The format version of the first release. Every later release reads it.
 pub(crate) const OLDEST_FORMAT_VERSION: u8 = 3;
 const HEADER_BYTES: usize = 26;

@@ -47,6 +47,6 @@ mod tests {
         assert!(!is_handled(&["status", "--json", "--version"]));
         let build_info = build_info();
         assert_eq!(build_info["version"], env!("CARGO_PKG_VERSION"));
-        assert_eq!(build_info["store_format"], 5);
+        assert_eq!(build_info["store_format"], 6);
     }
 }

@@ -350,7 +350,7 @@ mod tests {
             ..MessageRow::default()
         };
         let value = encode_row(b"key", &row);
-        let expected = b"\x05\x01r\x01tw\x01p\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+        let expected = b"\x06\x01r\x01tw\x01p\x07\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(&value[..value.len() - 4], expected);
     }
 

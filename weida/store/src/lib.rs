@@ -51,7 +51,7 @@ pub use writer::{Write, Writer};
 /// A [`Writer`] marks an older store with this version before it appends to it, and earlier releases
 /// then refuse the store. A [`Reader`] marks nothing. Raise the version before writing anything that
 /// the last release cannot read, such as a new variant of an enum.
-pub const FORMAT_VERSION: u64 = 5;
+pub const FORMAT_VERSION: u64 = 6;
 
 /// The format version of the first release. Every later release reads it.
 pub const OLDEST_FORMAT_VERSION: u64 = 3;

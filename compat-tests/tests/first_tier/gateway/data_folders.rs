@@ -7,6 +7,7 @@ mod crashed;
 mod stopped;
 mod support;
 mod undecodable;
+mod values;
 
 use std::path::{Path, PathBuf};
 
@@ -35,16 +36,27 @@ enum Contents {
     Stopped,
     Crashed,
     Backlogs,
+    Values,
 }
 
 impl Contents {
-    const ALL: [Self; 3] = [Self::Stopped, Self::Crashed, Self::Backlogs];
+    /// Returns the contents that the released program can store.
+    fn all() -> Vec<Self> {
+        let folder = tempfile::tempdir().unwrap();
+        let format = build_info(&released(folder.path()))["store_format"].as_u64();
+        let mut all = vec![Self::Stopped, Self::Crashed, Self::Backlogs];
+        if format >= Some(6) {
+            all.push(Self::Values);
+        }
+        all
+    }
 
     fn saved_folder(self, release: &str) -> PathBuf {
         match self {
             Self::Stopped => saved_folders().join(release),
             Self::Crashed => saved_folders().join(format!("{release}-crashed")),
             Self::Backlogs => saved_folders().join(format!("{release}-backlogs")),
+            Self::Values => saved_folders().join(format!("{release}-values")),
         }
     }
 
@@ -53,6 +65,7 @@ impl Contents {
             Self::Stopped => Box::pin(stopped::fill(builder)).await,
             Self::Crashed => Box::pin(crashed::fill(builder)).await,
             Self::Backlogs => Box::pin(backlogs::fill(builder)).await,
+            Self::Values => Box::pin(values::fill(builder)).await,
         }
     }
 
@@ -61,6 +74,7 @@ impl Contents {
             Self::Stopped => Box::pin(stopped::expect_contents(builder)).await,
             Self::Crashed => Box::pin(crashed::expect_contents(builder)).await,
             Self::Backlogs => Box::pin(backlogs::expect_contents(builder)).await,
+            Self::Values => Box::pin(values::expect_contents(builder)).await,
         }
     }
 }
@@ -137,7 +151,7 @@ async fn saved_folders_open_with_all_their_contents() {
 /// With `WEIDA_SAVE_DATA_FOLDERS`, this also saves the released program's folders that are missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn upgrade_keeps_everything_and_a_backup_undoes_it() {
-    for contents in Contents::ALL {
+    for contents in Contents::all() {
         let folder = tempfile::tempdir().unwrap();
         let folder = folder.path();
         contents.fill(released(folder)).await;
@@ -161,7 +175,7 @@ async fn upgrade_keeps_everything_and_a_backup_undoes_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_loses_nothing_that_this_build_has_stored() {
-    for contents in Contents::ALL {
+    for contents in Contents::all() {
         let folder = tempfile::tempdir().unwrap();
         contents.fill(Gateway::builder_in(folder.path())).await;
         expect_safe_rollback(contents, folder.path()).await;
