@@ -19,7 +19,7 @@ use weida_testkit::{Gateway, GatewayBuilder};
 use self::support::{copy_folder, files, kill};
 
 /// The saved folders, with a digest of their files.
-const SAVED: [(&str, Contents, &str); 8] = [
+const SAVED: [(&str, Contents, &str); 12] = [
     ("0.2.0", Contents::Stopped, "6f63d9c43f12e0c7"),
     ("0.2.0", Contents::Crashed, "2339892d5c4174a1"),
     ("0.3.0", Contents::Stopped, "bb4074193e8bdfb7"),
@@ -28,6 +28,10 @@ const SAVED: [(&str, Contents, &str); 8] = [
     ("format-5", Contents::Stopped, "59f1d47828eda029"),
     ("format-5", Contents::Crashed, "697089a23e37ce71"),
     ("format-5", Contents::Backlogs, "f7913b1a7f1cbdba"),
+    ("format-6", Contents::Stopped, "7d53fcbc34f67fbb"),
+    ("format-6", Contents::Crashed, "8bf2620c2ce3d69f"),
+    ("format-6", Contents::Backlogs, "575e2ea38dbf6be0"),
+    ("format-6", Contents::Values, "9aa7cf54161d6a53"),
 ];
 
 /// What a folder holds.
