@@ -9,7 +9,7 @@ use cel::common::value::CowVal;
 use cel::{ExecutionError, IdedExpr};
 
 use crate::memory::{ELEMENT_BYTES, ENTRY_BYTES, MAP_BYTES, charge_copy, size_of_value};
-use crate::rewrite::{children, wrap};
+use crate::tree::{children, wrap};
 
 /// `@copy(value, kind)` charges for `value` as one of the kinds below, and returns it.
 pub(crate) const COPY: &str = "@copy";

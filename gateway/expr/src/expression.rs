@@ -13,7 +13,8 @@ use crate::error::{CompileError, CompileProblem};
 use crate::functions::{ENV, Pattern};
 use crate::optimize::{index_fields, join_loops, replace_orderings, waive_charges};
 use crate::presence::guard_selections;
-use crate::rewrite::{Rewriter, children};
+use crate::rewrite::Rewriter;
+use crate::tree::children;
 use crate::types::{self, Types};
 use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, field_names};
 

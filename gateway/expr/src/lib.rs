@@ -62,6 +62,7 @@ mod split;
 #[cfg(test)]
 mod tests;
 mod time;
+mod tree;
 mod types;
 
 pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};

@@ -5,7 +5,8 @@ use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, LiteralValue, operators};
 
 use crate::functions::{CHARGE, ORDERINGS, REPEAT, SPEND, is_mixed_arithmetic};
-use crate::rewrite::{borrowed_variable, children, without_charges, wrap};
+use crate::rewrite::{borrowed_variable, without_charges};
+use crate::tree::{children, wrap};
 
 const COMPARISONS: [&str; 6] = {
     use operators::*;

@@ -5,7 +5,8 @@ use cel::IdedExpr;
 use cel::common::ast::{Expr, LiteralValue, operators};
 
 use crate::functions::{IF_COLLECTION, IF_MAP};
-use crate::rewrite::{children, selected_from, without_charges, wrap};
+use crate::rewrite::{selected_from, without_charges};
+use crate::tree::{children, wrap};
 
 /// Wraps the operand of each selection that may find nothing.
 pub(crate) fn guard_selections(tree: &mut IdedExpr) {

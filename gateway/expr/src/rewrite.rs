@@ -13,6 +13,7 @@ use weida_time::FormatError;
 
 use crate::error::{CompileError, CompileProblem};
 use crate::functions::{self, Pattern};
+use crate::tree::{children, wrap};
 use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS, library, order, signatures, time};
 
 /// The variable in which the macros of CEL collect their result.
@@ -328,35 +329,6 @@ pub(crate) fn operands(expr: &Expr) -> Vec<&IdedExpr> {
     }
 }
 
-/// Returns all subtrees of a node.
-pub(crate) fn children(expr: &mut Expr) -> Vec<&mut IdedExpr> {
-    match expr {
-        Expr::Call(call) => call
-            .target
-            .as_deref_mut()
-            .into_iter()
-            .chain(&mut call.args)
-            .collect(),
-        Expr::Comprehension(node) => vec![
-            &mut node.iter_range,
-            &mut node.accu_init,
-            &mut node.loop_cond,
-            &mut node.loop_step,
-            &mut node.result,
-        ],
-        Expr::List(list) => list.elements.iter_mut().collect(),
-        Expr::Map(map) => {
-            let entries = map.entries.iter_mut().map(|entry| match &mut entry.expr {
-                EntryExpr::MapEntry(entry) => vec![&mut entry.key, &mut entry.value],
-                EntryExpr::StructField(field) => vec![&mut field.value],
-            });
-            entries.flatten().collect()
-        }
-        Expr::Select(select) => vec![&mut *select.operand],
-        Expr::Ident(_) | Expr::Literal(_) | Expr::Struct(_) | Expr::Unspecified => Vec::new(),
-    }
-}
-
 /// Returns `a` for `a.b`, `a[b]` and their optional forms.
 pub(crate) fn selected_from(expr: &Expr) -> Option<&IdedExpr> {
     const SELECTORS: [&str; 3] = [
@@ -395,23 +367,6 @@ pub(crate) fn without_charges(mut tree: &IdedExpr) -> &IdedExpr {
         tree = &call.args[0];
     }
     tree
-}
-
-/// Replaces `tree` with `function(tree, factor)`.
-pub(crate) fn wrap(tree: &mut IdedExpr, function: &str, factor: u64) {
-    let factor = IdedExpr {
-        id: tree.id,
-        expr: Expr::Literal(LiteralValue::UInt(factor.into())),
-    };
-    let operand = IdedExpr {
-        id: tree.id,
-        expr: std::mem::take(&mut tree.expr),
-    };
-    tree.expr = Expr::Call(CallExpr {
-        func_name: function.to_owned(),
-        target: None,
-        args: vec![operand, factor],
-    });
 }
 
 /// Trims the operand of a conversion to a number. A literal stays one, so that it is validated.

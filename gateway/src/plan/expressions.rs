@@ -13,9 +13,9 @@ use weida_expr::{
     Pipeline, ReplyTransform, Types,
 };
 
+use super::RouteOptions;
 use super::guarantee::RouteDraft;
-use super::templates::Templates;
-use super::{RouteOptions, summaries};
+use super::templates::{Templates, reads_reading};
 
 /// Compiles all expressions of a route. Returns `None` if it has no valid one.
 pub(super) fn compile_route(
@@ -113,7 +113,7 @@ fn names_of_readings(draft: &RouteDraft, templates: &Templates) -> Vec<Expressio
     }
     let others = (draft.sink.text_templates.iter())
         .zip(templates.of_destination().skip(1))
-        .filter(|(text, _)| summaries::reads_reading(&draft.sink, text));
+        .filter(|(text, _)| reads_reading(&draft.sink, text));
     let names = others.map(|(_, name)| name).chain([templates.topic()]);
     // An invalid expression has its own error.
     let texts = names.flat_map(Template::expressions);

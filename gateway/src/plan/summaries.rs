@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use weida_engine::adapter::{
     DeadLetterOverflow, Deletions, Handover, HeaderChanges, Place, Replies, SinkCaps, SinkOrder,
-    SourceCaps, Spread, TextTemplate,
+    SourceCaps, Spread,
 };
 use weida_engine::config::Diagnostics;
 use weida_engine::engine::End;
@@ -21,6 +21,7 @@ use weida_engine::{Level, RouteId, Template, WEIDA};
 use super::guarantee::RouteDraft;
 use super::read::RouteReader;
 use super::resolve::Resolved;
+use super::templates::reads_reading;
 use super::{DeadLetterTo, OwnSource, Protobuf, RouteOptions, SUMMARY_SUFFIX, TOTALS_SUFFIX, ends};
 
 /// The default of `max_in_flight` for readings, and so the most that share a sync.
@@ -65,11 +66,6 @@ impl SummaryPlan {
 /// Returns the ID under which the route `id` stores the totals of its open periods.
 pub(crate) fn totals_id(id: &RouteId) -> RouteId {
     RouteId::new(&format!("{id}{TOTALS_SUFFIX}"))
-}
-
-/// Returns whether one of the other templates of `sink` reads the reading, as its name does.
-pub(super) fn reads_reading(sink: &SinkCaps, template: &TextTemplate) -> bool {
-    template.names_series || template.key == sink.template_key
 }
 
 impl RouteReader<'_> {

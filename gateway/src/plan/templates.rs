@@ -1,6 +1,6 @@
 //! Parses the templates of a route.
 
-use weida_engine::adapter::SourceCaps;
+use weida_engine::adapter::{SinkCaps, SourceCaps, TextTemplate};
 use weida_engine::config::{Diagnostics, Location};
 use weida_engine::message::fields::all_names;
 use weida_engine::message::names::TEXT;
@@ -253,4 +253,10 @@ fn parse_template(
     let message = format!("cannot use the template {text:?}: {problem}");
     out.error("E036", location, message, help);
     None
+}
+
+/// Returns whether one of the other templates of `sink` reads the reading of a summary, as its name
+/// does.
+pub(super) fn reads_reading(sink: &SinkCaps, template: &TextTemplate) -> bool {
+    template.names_series || template.key == sink.template_key
 }
