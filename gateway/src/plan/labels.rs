@@ -14,7 +14,7 @@ const TOPIC_KEYS: [&str; 2] = ["topic", "subject"];
 const MAX_VALUES: usize = 3;
 
 impl RouteConfig {
-    /// Describes the source, as in `plant sensors/#`, `rabbit queue jobs` or `every 10s`.
+    /// Describes the source, as in `plant sensors/#`, `central queue jobs` or `every 10s`.
     pub(crate) fn source_summary(&self) -> String {
         if let Some(period) = self.period() {
             format!("every {}", humantime::format_duration(period))

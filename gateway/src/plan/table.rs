@@ -34,7 +34,8 @@ pub struct RouteOptions {
     /// keep it, and otherwise goes to the spool. Only live data is dropped.
     pub overflow: Option<Overflow>,
     /// Maximum payload size. The default is `limits.max_message_bytes`. Without that key, a one-way
-    /// route from MQTT takes what its share of memory allows, from 1 MiB to 16 MiB.
+    /// route from a broker or listener with QoS levels takes what its share of memory allows, from 1 MiB
+    /// to 16 MiB.
     pub max_message_bytes: Option<Size<1, GIB>>,
     /// The size of the route's buffer in memory.
     pub buffer: Buffer,
@@ -82,8 +83,9 @@ pub struct RouteOptions {
     /// Filters messages whose ID was delivered recently. IDs are tracked per sender and topic.
     pub dedup: Option<Dedup>,
     /// How long a message may stay in the gateway. The default is 10 s for requests and with
-    /// `delivery = "at-most-once"`. With ZeroMQ at either end, it is 30 s, and only for requests.
-    /// Live data for MQTT, such as QoS 0, expires after a minute unless it is retained.
+    /// `delivery = "at-most-once"`. With a socket such as REP or DEALER at either end, it is 30 s, and
+    /// only for requests. At a destination with QoS levels, QoS 0 and other live data expires after a
+    /// minute unless it is retained.
     /// At-least-once messages wait without a limit. An explicit value counts all time from the
     /// message's arrival: outages, pauses, restarts, queues and the next gateway. Where a stream's
     /// server states when it stored a message, it counts from then.

@@ -140,12 +140,18 @@ const PLACES: &[(&str, &[Reason])] = &[
         "adapters/mqtt/src/routes/listener/source.rs",
         &[LiveData, NoRoom],
     ),
+    ("adapters/mqtt/src/listener/shortages.rs", &[NoRoom]),
     ("adapters/nats/src/state/pending.rs", NO_MESSAGE),
     ("adapters/weida/src/listener/memory.rs", NO_MESSAGE),
     ("adapters/weida/src/routes/queue/room.rs", &[NoRoom]),
     ("adapters/weida/src/routes/source/pull.rs", NO_MESSAGE),
     ("gateway/src/monitor/alarms/past/alarms.rs", NO_MESSAGE),
     ("gateway/src/monitor/session_pages.rs", NO_MESSAGE),
+    ("gateway/src/monitor/unmatched_topics.rs", NO_MESSAGE),
+    (
+        "gateway/src/storage/dead_letter/carried.rs",
+        &[NoRoom, OperatorSaidSo],
+    ),
     (
         "gateway/src/storage/dead_letter/expendable.rs",
         &[NoRoom, OperatorSaidSo],

@@ -93,6 +93,7 @@ fn text_files_are_decoded_in_one_place() {
         "gateway/src/cluster/copy.rs",
         "gateway/src/config/machine",
         "gateway/src/process/host.rs",
+        "gateway/src/route/saved_values.rs",
         "gateway/src/storage/",
         // These copy or hash a file, or read a binary one.
         "gateway/src/config/last_run.rs",

@@ -31,7 +31,7 @@ pub(crate) struct RouteView {
     pub(crate) id: String,
     /// The source in a few words, such as `plant sensors/#`.
     pub(crate) from: String,
-    /// The destination in a few words, such as `rabbit queue readings`.
+    /// The destination in a few words, such as `central queue readings`.
     pub(crate) to: String,
     /// The route's table in the configuration: `from`, `to` and every other key that is set.
     pub(crate) definition: serde_json::Value,

@@ -181,7 +181,8 @@ fn time_limit(route: &RouteConfig) -> Option<String> {
         Lifetime::ShortUnless(retain_headers)
             if may_get_qos_0 && !route.settings.plan.keeps_unacknowledged() =>
         {
-            let mut text = "QoS 0 and core NATS messages expire after a minute".to_owned();
+            let mut text =
+                "QoS 0 and other unacknowledged messages expire after a minute".to_owned();
             if !retain_headers.is_empty() {
                 text += ", unless they are retained";
             }

@@ -199,7 +199,7 @@ fn adapter_for_url<'a>(
         let title = adapter.title;
         report!(out, error "E009" at location, "`tcp://` selects {title}, which needs `{key}`";
             help: "for {title}, add `{key}`, as in `{key} = \"sub\"`; for another protocol, write \
-                   its own scheme, such as `mqtt://`, `amqp://`, `nats://` or `kafka://`");
+                   its own scheme in place of `tcp`");
         return None;
     }
 

@@ -76,8 +76,8 @@ const fn remedy_for_route(cause: LossCause) -> Option<&'static str> {
              `overflow = \"spill\"` on the route."
         }
         LossCause::Dropped(DropCause::Expired) => {
-            "Bring the destination back, or speed it up. QoS 0 waits only a minute for an MQTT \
-             destination; to keep it, set `overflow = \"spill\"` on the route. If the route has a \
+            "Bring the destination back, or speed it up. QoS 0 may wait for only a minute; \
+             to keep it, set `overflow = \"spill\"` on the route. If the route has a \
              `timeout` that is too short, raise it."
         }
         LossCause::Dropped(DropCause::TooLarge) => {
