@@ -12,6 +12,7 @@ mod client;
 #[path = "../shared/harness.rs"]
 mod harness;
 #[expect(dead_code, reason = "shared with other benchmarks")]
+#[expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 #[path = "../shared/mosquitto.rs"]
 mod mosquitto;
 

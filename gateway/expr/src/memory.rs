@@ -150,7 +150,7 @@ pub(crate) fn size_of_value(value: &dyn Val) -> usize {
     } else if let Some(bytes) = value.downcast_ref::<CelBytes<'_>>() {
         TEXT_BYTES + bytes.len()
     } else if let Some(optional) = value.downcast_ref::<CelOptional<'_>>() {
-        SCALAR_BYTES + optional.option().map_or(0, |inner| size_of_value(inner))
+        SCALAR_BYTES + optional.option().map_or(0, size_of_value)
     } else {
         SCALAR_BYTES
     }

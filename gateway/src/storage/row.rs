@@ -229,10 +229,7 @@ impl<'a> MessageRow<'a> {
     pub(crate) fn set_value_key(&mut self, key: Option<u64>, arrival: u64) {
         self.name_values.retain(|name, _| name != VALUE_KEY);
         if let Some(key) = key
-            && self
-                .name_values
-                .push(VALUE_KEY, &format!("{key:x}"))
-                .is_ok()
+            && self.name_values.push(VALUE_KEY, format!("{key:x}")).is_ok()
         {
             self.arrival = NonZeroU64::new(arrival);
         }
