@@ -86,7 +86,14 @@ impl<'a> Reading<'a> {
             },
             Some(text) => match serde_json::from_str(text) {
                 Ok(value) => vec![ReadingField::new(BARE_NUMBER.into(), value)],
-                Err(_) => Vec::new(),
+                // Sensors also write `+21.5`, `05` and `.5`, which JSON does not allow.
+                Err(_) => match text.trim_ascii().parse::<f64>() {
+                    Ok(number) if number.is_finite() => {
+                        let value = serde_json::from_str(repaired.insert(number.to_string()))?;
+                        vec![ReadingField::new(BARE_NUMBER.into(), value)]
+                    }
+                    Ok(_) | Err(_) => Vec::new(),
+                },
             },
             None if payload.starts_with(b"{\"") => return Err(InvalidObject::NotUtf8),
             None => Vec::new(),
@@ -366,6 +373,15 @@ mod tests {
             let is_filtered = matches!(Reading::parse(payload.as_bytes(), &mut None), Ok(None));
             assert!(is_filtered, "{payload}");
         }
+    }
+
+    #[test]
+    fn bare_number_may_have_a_sign_or_padding() {
+        let json = summary(&["+21.5", "05", ".5", "3.\r\n"]);
+        assert!(
+            json.ends_with(r#""sum":{"value":30},"last":{"value":3}}"#),
+            "{json}"
+        );
     }
 
     #[test]
