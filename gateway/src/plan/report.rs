@@ -82,6 +82,14 @@ impl Report {
                 "`report.deadband` must be 0 or a positive number",
                 "write the largest difference that is no change, such as `0.5`",
             )
+        } else if self.deadband.is_some()
+            && self.on_change.as_deref().map(str::trim) == Some("payload")
+        {
+            (
+                "report.deadband",
+                "`report.deadband` has no effect on `payload`, which is not a number",
+                "write `report.on_change = 'json'`, which also reads a bare number",
+            )
         } else if intervals.is_some_and(|(min, max)| min > max) {
             (
                 "report.max_interval",

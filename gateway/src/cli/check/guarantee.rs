@@ -179,7 +179,9 @@ fn time_limit(route: &RouteConfig) -> Option<String> {
             humantime::format_duration(timeout)
         )),
         Lifetime::ShortUnless(retain_headers)
-            if may_get_qos_0 && !route.settings.plan.keeps_unacknowledged() =>
+            if may_get_qos_0
+                && route.summaries_of().is_none()
+                && !route.settings.plan.keeps_unacknowledged() =>
         {
             let mut text =
                 "QoS 0 and other unacknowledged messages expire after a minute".to_owned();

@@ -17,6 +17,10 @@ fn keys_that_do_not_fit_are_named() {
     for (keys, path) in [
         ("report.deadband = 1", "report.deadband"),
         (
+            "report = { on_change = 'payload', deadband = 1 }",
+            "report.deadband",
+        ),
+        (
             "report = { min_interval = '1s', max_interval = '1m' }",
             "report.max_interval",
         ),
