@@ -4,7 +4,7 @@
 //! several times as much as routing it. So a worker that has run out of work sleeps until an instant that
 //! all workers share, `gateway.batch_delay` after the previous one, and then finds a batch.
 //!
-//! **The rule: the workers sleep only while messages arrive faster than they would wake up, no route is
+//! **The rule: the workers sleep only while messages arrive quickly and in small batches, no route is
 //! slower for it, and no [interactive](weida_engine::traffic::mark_interactive) message has passed for a
 //! second.** Only a comparison can tell whether a sender or a destination waits for the gateway, so one is
 //! made about fifteen times a second:
@@ -35,8 +35,10 @@ const BATCHING_DELAYS: u32 = 60;
 const MAX_REST_DELAYS: u32 = 128;
 /// The rest after an interactive message.
 const INTERACTIVE_REST: Duration = Duration::from_secs(1);
-/// With fewer messages or wake-ups in one delay, there is no batch to wait for.
+/// With fewer messages in one delay, there is no batch to wait for.
 const MIN_BATCH: f64 = 1.5;
+/// With more messages for each wake-up, a larger batch saves nothing.
+const MAX_BATCH: f64 = 32.0;
 /// The share of all routes' rate that a trial must keep. One sample is too noisy for [`MIN_RATE_KEPT`].
 const MIN_RATE_KEPT_IN_TRIAL: f64 = 0.7;
 /// The share of its rate that each route must keep over many trials.
@@ -166,9 +168,7 @@ impl Schedule {
             }
             Phase::Baseline => {
                 self.baseline = self.sample(now, traffic);
-                // Each route counts its own copy of a message, so many copies may need one wake-up.
-                let wake_ups = f64::from(self.parks) / f64::from(SAMPLE_DELAYS);
-                if received(&self.baseline).min(wake_ups) < MIN_BATCH {
+                if !self.can_save_wake_ups(now) {
                     return self.back_off();
                 }
                 self.tick = now;
@@ -188,6 +188,15 @@ impl Schedule {
             }
             Phase::Batching => (Phase::Resting, 1),
         }
+    }
+
+    /// Returns whether the baseline that ends at `now` had many messages, in many small batches.
+    fn can_save_wake_ups(&self, now: Instant) -> bool {
+        let messages = received(&self.baseline);
+        // Each route counts its own copy of a message, so many messages may need few wake-ups.
+        let delays = (now - self.sample_start.0).div_duration_f64(self.delay);
+        let wake_ups = f64::from(self.parks) / delays;
+        wake_ups > 1.0 && (MIN_BATCH..MAX_BATCH * wake_ups).contains(&messages)
     }
 
     fn back_off(&mut self) -> (Phase, u32) {
