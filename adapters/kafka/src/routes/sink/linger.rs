@@ -2,6 +2,9 @@
 //!
 //! A fixed wait would slow down a source that allows only a few unacknowledged messages, because
 //! it sends nothing more until they are confirmed. So the sink waits only while that brings more.
+//!
+//! The gateway's `batch_delay` does not replace this. It is off while clients are served, and a produce
+//! request costs enough to be worth a longer wait.
 
 use std::time::Duration;
 
