@@ -221,7 +221,7 @@ dead_letter = {{ to = "store" }}"#
         out
     };
     let listed = dead_letter_command("list").await;
-    assert!(listed.contains("refused_by_destination  1\n"), "{listed}");
+    assert!(listed.contains("refused_by_destination  1 "), "{listed}");
     peer.rejects_poison.store(false, Ordering::SeqCst);
     dead_letter_command("replay").await;
     assert!(
