@@ -161,7 +161,7 @@ async fn poison_message_blocks_nothing_and_is_replayed() {
     let (code, listed, stderr) = routes(&["list", "readings"]).await;
     assert_eq!(code, Some(0), "{stderr}");
     assert!(
-        listed.contains("\nreadings.0 ") && listed.contains("refused_by_destination  1\n"),
+        listed.contains("\nreadings.0 ") && listed.contains("refused_by_destination  1 "),
         "{listed}"
     );
     let (_, details, _) = routes(&["show", "readings.0"]).await;
