@@ -345,6 +345,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
         .filter(|text| !text.contains("descriptor_file"))
         // This one needs JSON too. `gateway/tests/integration/running/polling.rs` runs it.
         .filter(|text| !text.contains("inventory.example"))
+        // These forward only some messages. `gateway/tests/integration/running/report.rs` runs them.
+        .filter(|text| !text.contains("report.every") && !text.contains("on_change"))
         // `gateway/tests/integration/running/files.rs` runs this one.
         .filter(|text| !text.contains("file:///"))
         // `gateway/tests/integration/running/variables.rs` runs this one.
