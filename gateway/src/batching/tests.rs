@@ -71,7 +71,11 @@ fn simulate(flows: &[Flow], is_enabled: bool) -> Report {
     let mut swing_end = start;
     let mut now = start;
     while now < start + RUN {
-        let wake_at = schedule.wake_at(now, &mut meters).filter(|_| is_enabled);
+        let wake_at = if is_enabled {
+            schedule.wake_at(now, &mut meters)
+        } else {
+            None
+        };
         assert!(wake_at.is_none_or(|at| at - now <= DELAY));
         let first = arrivals.iter().map(|(at, _)| *at).min().unwrap();
         now = wake_at.unwrap_or(now).max(first) + WORK;

@@ -96,7 +96,7 @@ fn outage(spec: &RouteConfig, store: &StoreSettings) -> String {
         return "requests fail after their timeout".to_owned();
     }
     if spec.summary.is_some() {
-        return "the route goes on summarizing".to_owned();
+        return "the route continues to summarize".to_owned();
     }
     if spec.sink.handover.is_fan_out() {
         return "a subscriber that is away misses messages".to_owned();
