@@ -4,23 +4,21 @@
 //! is copied. Without a loop, a small payload is evaluated without those calls.
 
 use cel::common::ast::{Expr, operators};
-use cel::common::types::{CelMap, CelUInt};
-use cel::common::value::CowVal;
+use cel::common::types::CelUInt;
+use cel::common::value::{CowVal, Val};
 use cel::{ExecutionError, IdedExpr};
 
+use crate::functions::is_mixed_arithmetic;
 use crate::memory::{ELEMENT_BYTES, ENTRY_BYTES, MAP_BYTES, charge_copy, size_of_value};
+use crate::sharing::size_if_kept;
 use crate::tree::{children, wrap};
 
-/// `@copy(value, kind)` charges for `value` as one of the kinds below, and returns it.
+/// `@copy(value, 0)` charges for a value that is about to be copied, or that is a new copy, and
+/// returns it.
 pub(crate) const COPY: &str = "@copy";
-/// A value that is about to be copied, or that is a new copy.
-const WHOLE: u64 = 0;
-/// An element of a list literal, which is copied unless it was computed.
-const ELEMENT: u64 = 1;
-/// The same for a key or value of a map literal.
-const FIELD: u64 = 2;
-/// A map literal, whose fields are charged already.
-const TABLE: u64 = 3;
+/// `@part(value, bytes)` charges `bytes`, and returns `value`, which is a part of a list or map
+/// literal. It also charges for a value that was not computed, because the literal copies that.
+pub(crate) const PART: &str = "@part";
 
 /// The size up to which the copies of a payload cannot matter without a loop.
 pub(crate) const MAX_UNCHARGED_PAYLOAD_BYTES: usize = 4 << 10;
@@ -43,47 +41,101 @@ const COPY_OPERANDS: [&str; 12] = [
 /// The functions whose result can be much larger or smaller than their operands.
 const BUILD_RESULT: [&str; 3] = [operators::OPT_INDEX, operators::OPT_SELECT, "split"];
 
-/// Inserts the calls of [`COPY`]. Returns whether the tree has a loop, which can multiply any payload.
+/// Inserts the calls of [`COPY`] and [`PART`]. Returns whether the tree has a loop, which can multiply
+/// any payload.
 pub(crate) fn charge_copies(tree: &mut IdedExpr) -> bool {
-    let mut has_loop = matches!(tree.expr, Expr::Comprehension(_));
-    let (of_operands, of_result) = match &tree.expr {
-        Expr::List(_) => (Some(ELEMENT), None),
-        Expr::Map(_) => (Some(FIELD), Some(TABLE)),
-        Expr::Call(call) if COPY_OPERANDS.contains(&&*call.func_name) => (Some(WHOLE), None),
-        Expr::Call(call) if BUILD_RESULT.contains(&&*call.func_name) => (None, Some(WHOLE)),
-        _ => (None, None),
+    if matches!(tree.expr, Expr::List(_) | Expr::Map(_)) {
+        return charge_literal(tree);
+    }
+    let calls = |names: &[&str]| match &tree.expr {
+        Expr::Call(call) => names.contains(&&*call.func_name),
+        _ => false,
     };
+    let copies_operands = calls(&COPY_OPERANDS);
+    let builds_result = calls(&BUILD_RESULT);
+    let mut has_loop = matches!(tree.expr, Expr::Comprehension(_));
     for child in children(&mut tree.expr) {
         has_loop |= charge_copies(child);
-        if let Some(kind) = of_operands
-            && !matches!(child.expr, Expr::Literal(_))
-        {
-            wrap(child, COPY, kind);
+        if copies_operands && !matches!(child.expr, Expr::Literal(_)) {
+            wrap(child, COPY, 0);
         }
     }
-    if let Some(kind) = of_result {
-        wrap(tree, COPY, kind);
+    if builds_result {
+        wrap(tree, COPY, 0);
     }
     has_loop
 }
 
-pub(crate) fn copy<'b, 'v>(
-    mut args: Vec<CowVal<'b, 'v>>,
-) -> Result<CowVal<'b, 'v>, ExecutionError> {
-    let value = &args[0];
-    let if_borrowed = || match value {
-        CowVal::Borrowed(value) => size_of_value(*value),
+/// Like [`charge_copies`], for a list or map literal.
+///
+/// A call takes about as long as an operator, so one of them charges for the tables of the literal
+/// and of those in it. The literal itself is not wrapped, because the interpreter would no longer
+/// recognize the step of a macro.
+fn charge_literal(literal: &mut IdedExpr) -> bool {
+    let mut parts = Vec::new();
+    let mut bytes = collect_parts(&mut literal.expr, &mut parts);
+    let mut has_loop = false;
+    while let Some(part) = parts.pop() {
+        let may_be_copied = match &part.expr {
+            Expr::Literal(_) | Expr::List(_) | Expr::Map(_) => false,
+            Expr::Call(call) => !is_mixed_arithmetic(&call.func_name),
+            _ => true,
+        };
+        has_loop |= charge_copies(part);
+        let is_last_chance = parts.is_empty() && bytes > 0;
+        if may_be_copied || is_last_chance {
+            wrap(part, PART, std::mem::take(&mut bytes) as u64);
+        }
+    }
+    has_loop
+}
+
+/// Adds the elements, keys and values of a literal and of those in it to `parts`. Returns the memory
+/// of their tables.
+fn collect_parts<'a>(literal: &'a mut Expr, parts: &mut Vec<&'a mut IdedExpr>) -> usize {
+    let mut bytes = table_bytes(literal);
+    for child in children(literal) {
+        if children(&mut child.expr).is_empty() || table_bytes(&child.expr) == 0 {
+            bytes += table_bytes(&child.expr);
+            parts.push(child);
+        } else {
+            bytes += collect_parts(&mut child.expr, parts);
+        }
+    }
+    bytes
+}
+
+/// Returns the memory of a list or map literal without its parts, and 0 for any other node.
+fn table_bytes(expr: &Expr) -> usize {
+    match expr {
+        Expr::List(list) => list.elements.len() * ELEMENT_BYTES,
+        Expr::Map(map) => MAP_BYTES + map.entries.len() * ENTRY_BYTES,
+        _ => 0,
+    }
+}
+
+pub(crate) fn copy<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, ExecutionError> {
+    charge(size_of_copy(args[0].as_ref()), args)
+}
+
+pub(crate) fn part<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, ExecutionError> {
+    let tables = args[1].downcast_ref::<CelUInt>();
+    let tables = tables.map_or(0, |bytes| *bytes.inner() as usize);
+    let copied = match &args[0] {
+        CowVal::Borrowed(value) => size_of_copy(*value),
         CowVal::Owned(_) => 0,
     };
-    let bytes = match args[1].downcast_ref::<CelUInt>().map(|kind| *kind.inner()) {
-        Some(ELEMENT) => ELEMENT_BYTES + if_borrowed(),
-        Some(FIELD) => if_borrowed(),
-        Some(TABLE) => {
-            let map = value.downcast_ref::<CelMap<'_>>();
-            MAP_BYTES + map.map_or(0, |map| map.inner().len() * ENTRY_BYTES)
-        }
-        _ => size_of_value(value.as_ref()),
-    };
+    charge(tables + copied, args)
+}
+
+fn size_of_copy(value: &dyn Val) -> usize {
+    size_if_kept(value).unwrap_or_else(|| size_of_value(value))
+}
+
+fn charge<'b, 'v>(
+    bytes: usize,
+    mut args: Vec<CowVal<'b, 'v>>,
+) -> Result<CowVal<'b, 'v>, ExecutionError> {
     charge_copy(bytes).map_err(|problem| ExecutionError::InternalError(problem.to_string()))?;
     Ok(args.swap_remove(0))
 }

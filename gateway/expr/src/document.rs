@@ -24,8 +24,8 @@ use crate::big_integer::{BigInteger, INT_LIMIT, next_large_number};
 use crate::error::{EvalProblem, shorten};
 use crate::library::widen;
 use crate::memory::{
-    ELEMENT_BYTES, ENTRY_BYTES, LIST_BYTES, MAP_BYTES, SCALAR_BYTES, TEXT_BYTES, charge_decoded,
-    refunding_errors,
+    ELEMENT_BYTES, LIST_BYTES, MAP_BYTES, SCALAR_BYTES, TEXT_BYTES, charge_decoded,
+    refunding_errors, size_of_entry,
 };
 use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
 
@@ -387,9 +387,7 @@ impl<'de> Visitor<'de> for Decoder<'_, '_> {
         while let Some(field) = object.next_key_seed(KeyDecoder(self.projection))? {
             decoder.projection = field.as_ref().map(|(_, projection)| *projection);
             if let (Some(value), Some((key, _))) = (object.next_value_seed(decoder)?, field) {
-                let name = key.inner().downcast_ref::<CelString<'_>>();
-                let bytes = ENTRY_BYTES + name.map_or(0, |name| name.len());
-                charge_decoded(bytes).map_err(de::Error::custom)?;
+                charge_decoded(size_of_entry(&key)).map_err(de::Error::custom)?;
                 fields.insert(key, value);
             }
         }

@@ -93,8 +93,9 @@ fn environment() -> Result<Env, DeclarationError> {
     env.add_extension(time::extension)?;
     env.add_extension(big_integer::extension)?;
     env.add_overload(time::DURATION, "text", vec![STRING_TYPE], duration)?;
-    let inserted: [(&str, Function); 9] = [
+    let inserted: [(&str, Function); 10] = [
         (copies::COPY, copies::copy),
+        (copies::PART, copies::part),
         (CHARGE, charge),
         (SEARCH, search),
         (REPEAT, repeat),

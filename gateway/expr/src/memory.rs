@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
-use cel::common::types::{CelBytes, CelList, CelMap, CelOptional, CelString};
+use cel::common::types::{CelBytes, CelList, CelMap, CelMapKey, CelOptional, CelString};
 use cel::common::value::Val;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
@@ -133,13 +133,21 @@ impl Drop for Evaluation {
     }
 }
 
+/// Returns the memory of a map's entry without its value.
+pub(crate) fn size_of_entry(key: &CelMapKey<'_>) -> usize {
+    match key {
+        CelMapKey::String(name) => ENTRY_BYTES + name.len(),
+        CelMapKey::Bool(_) | CelMapKey::Int(_) | CelMapKey::UInt(_) => ENTRY_BYTES,
+    }
+}
+
 /// Returns the memory that `value` takes with all its parts.
 pub(crate) fn size_of_value(value: &dyn Val) -> usize {
     if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
-        let entries = map.inner().iter().map(|(key, part)| {
-            let key = key.inner().downcast_ref::<CelString<'_>>();
-            ENTRY_BYTES + key.map_or(0, |key| key.len()) + size_of_value(part.as_ref())
-        });
+        let entries = map
+            .inner()
+            .iter()
+            .map(|(key, part)| size_of_entry(key) + size_of_value(part.as_ref()));
         MAP_BYTES + entries.sum::<usize>()
     } else if let Some(list) = value.downcast_ref::<CelList<'_>>() {
         let elements = list.inner().iter();
@@ -167,6 +175,11 @@ pub(crate) fn charge_decoded(bytes: usize) -> Result<(), EvalProblem> {
     }
     DECODED.set(DECODED.get().saturating_add(bytes));
     admit()
+}
+
+/// Returns the sum of this thread's calls of [`charge_decoded`] for the running evaluation.
+pub(crate) fn decoded_bytes() -> usize {
+    DECODED.get()
 }
 
 /// Like [`charge_decoded`], for values that end with the running expression.
@@ -326,6 +339,24 @@ mod tests {
         let scope = Scope::new(&envelope, &expression.0.reads, &[], None, None);
         let copied = scope.evaluate(&expression, |_| Ok(COPIED.get())).unwrap();
         assert!(copied >= 100 * 100 * MAP_BYTES, "{copied}");
+    }
+
+    #[test]
+    fn loop_is_charged_for_the_literals_that_it_builds() {
+        let payload = format!(r#"{{"all": {:?}}}"#, vec![1; 100]);
+        let envelope = Envelope::new(Topic::new(&WEIDA, "a"), payload.into(), Instant::now());
+        for (element, maps, entries) in [
+            ("{}", 1, 0),
+            ("{'n': 1}", 1, 1),
+            ("{'n': n * 1.5}", 1, 1),
+            ("{'a': [{'n': n}, {}], 'b': n}", 3, 3),
+        ] {
+            let expression = Expression::compile(&format!("json.all.map(n, {element})")).unwrap();
+            let scope = Scope::new(&envelope, &expression.0.reads, &[], None, None);
+            let copied = scope.evaluate(&expression, |_| Ok(COPIED.get())).unwrap();
+            let tables = 100 * (maps * MAP_BYTES + entries * ENTRY_BYTES);
+            assert!((tables..tables * 3 / 2).contains(&copied), "{element}");
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use cel::common::value::Val;
 
 use crate::MessageType;
 use crate::document::{Document, Projection};
-use crate::memory::{KeptBytes, charge_decoded, refunding_errors, size_of_value, try_keep};
+use crate::memory::{KeptBytes, charge_decoded, decoded_bytes, refunding_errors, try_keep};
 
 thread_local! {
     static LAST: Cell<Option<Box<KeptDocument>>> = const { Cell::new(None) };
@@ -24,6 +24,15 @@ thread_local! {
 /// that evaluates a [`Pipeline`](crate::Pipeline) goes idle.
 pub fn release_document() {
     drop(LAST.take());
+}
+
+/// Returns the memory of `value` if it is the kept document, which spares a walk through it.
+pub(crate) fn size_if_kept(value: &dyn Val) -> Option<usize> {
+    let last = LAST.take()?;
+    let is_kept = std::ptr::addr_eq(value, Arc::as_ptr(&last.document));
+    let bytes = is_kept.then_some(last.bytes);
+    LAST.set(Some(last));
+    bytes
 }
 
 /// The way in which one route decodes payloads.
@@ -94,13 +103,14 @@ impl PayloadReader {
         mut readers: Readers,
         decode: impl Fn(&Projection) -> Document,
     ) -> Document {
+        let before = decoded_bytes();
         let document = match decode(&readers.decoded) {
             Ok(document) => document,
             // The fields of other routes may have exceeded the limit for values.
             Err(_) if !self.reads.covers(&readers.decoded) => return decode(&self.reads),
             Err(problem) => return Err(problem),
         };
-        let bytes = size_of_value(&*document);
+        let bytes = decoded_bytes() - before;
         match try_keep(payload.len() + bytes) {
             Some(memory) => LAST.set(Some(Box::new(KeptDocument {
                 payload: payload.into(),
@@ -134,7 +144,7 @@ struct KeptDocument {
     /// A copy, because a message's own bytes may count toward the memory of its sender.
     payload: Box<[u8]>,
     document: Arc<dyn Val>,
-    /// The memory of `document`.
+    /// The memory that was charged for decoding `document`.
     bytes: usize,
     readers: Readers,
     _memory: KeptBytes<'static>,
