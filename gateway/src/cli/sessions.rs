@@ -28,7 +28,7 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Args)]
 struct ListArgs {
-    /// List only the clients that are connected to this listener.
+    /// List only the clients that last connected to this listener.
     #[arg(long, value_name = "NAME")]
     listener: Option<String>,
     /// List only the clients that have been absent for at least this time, such as `30d`.

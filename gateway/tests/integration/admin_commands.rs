@@ -373,6 +373,23 @@ async fn purge_of_absent_sessions_spares_connected_clients() {
 }
 
 #[tokio::test]
+async fn absent_client_is_listed_at_its_listener_also_after_a_restart() {
+    let mut gateway = Operator::start("").await;
+    let mut tool = TcpStream::connect(gateway.listener).unwrap();
+    let persistent = b"\x10\x10\x00\x04MQTT\x04\x00\x00\x3c\x00\x04tool";
+    assert_response(&mut tool, persistent, [0x20, 2, 0, 0]);
+    drop(tool);
+    let is_listed = |gateway: &Operator| {
+        let listed = gateway.json("sessions --listener devices --absent 0s --json");
+        listed["sessions"][0]["unproved_id"] == "tool"
+    };
+    assert!(eventually(|| is_listed(&gateway), TIMEOUT).await);
+
+    gateway.restart().await;
+    assert!(is_listed(&gateway));
+}
+
+#[tokio::test]
 async fn stored_dead_letters_show_after_a_restart_and_belong_to_their_route() {
     let mut gateway = Operator::start(&format!("{ROUTE}overflow = 'block'")).await;
     assert_response(

@@ -15,17 +15,19 @@ pub(super) fn to_client_session(
     absence: Option<Duration>,
 ) -> ClientSession {
     let key = session.key();
-    let session_ref = client.map(ConnectionHandle::session_ref);
+    let login = session.login();
     let (queued, queued_bytes) = session.outbound().backlog();
     ClientSession {
         number: session.number(),
-        listener: session_ref.map(|session_ref| session_ref.listener.to_string()),
+        listener: login
+            .as_ref()
+            .map(|login| login.session_ref.listener.to_string()),
         client_id: key.client_id.to_string(),
-        principal: session.login().map_or_else(
+        principal: login.map_or_else(
             || key.principal.to_string(),
             |login| login.identity.principal().to_string(),
         ),
-        address: session_ref.and_then(|session_ref| session_ref.address.clone()),
+        address: client.and_then(|client| client.session_ref().address.clone()),
         connected: client.is_some(),
         ages: client.map(|client| client.activity.ages(Instant::now())),
         absence,
