@@ -4,25 +4,18 @@
 //! belongs to one thread, which must run to notice that other threads have freed its blocks. So each
 //! thread that allocates messages has to release its own pages.
 
-use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 
-/// A size that no address space has room for.
-const IMPOSSIBLE_BYTES: usize = usize::MAX / 4;
 /// The longest time for which a worker waits for the others to wake up.
 const MAX_WORKER_WAIT: Duration = Duration::from_millis(2);
 
 /// Releases the free pages of this thread, and those that belong to no thread.
-///
-/// `mi_collect` needs `unsafe`, but mimalloc does the same before it lets an allocation fail.
 pub(crate) fn release_free_memory() {
-    let mut block = Vec::<u8>::new();
-    let _: Result<(), _> = block.try_reserve_exact(IMPOSSIBLE_BYTES);
-    black_box(block);
+    mimalloc::collect(true);
 }
 
 /// Wakes the parked workers of `runtime` to release their pages, and returns without waiting.
@@ -55,6 +48,7 @@ pub(crate) fn release_on_parked_workers(runtime: &Handle) {
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
+    use std::hint::black_box;
     use std::sync::Barrier;
 
     use weida_testkit::{TIMEOUT, eventually, in_own_process};
