@@ -63,6 +63,21 @@ pub(super) fn serve_connection(
     }
 }
 
+/// The reason why a handshake ends without a session.
+#[derive(Debug)]
+enum HandshakeError {
+    /// The client gets a negative CONNACK, if its version has one.
+    Rejected(ConnectRejection),
+    /// The connection ends without a CONNACK. A refusal, if it is one, is already recorded.
+    Closed,
+}
+
+impl From<ConnectRejection> for HandshakeError {
+    fn from(rejection: ConnectRejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
 /// A connection whose handshake is in progress.
 struct Handshake<'a> {
     server: &'a Arc<ServerContext>,
@@ -153,8 +168,8 @@ impl<'a> Handshake<'a> {
             }
             read = timeout_at(self.deadline, self.read_connect(&mut stream)) => match read {
                 Ok(Ok(connect)) => connect,
-                Ok(Err(rejection)) => {
-                    Box::pin(self.refuse(stream, rejection, None)).await;
+                Ok(Err(error)) => {
+                    Box::pin(self.refuse(stream, error, None)).await;
                     return None;
                 }
                 Err(_) => {
@@ -165,8 +180,8 @@ impl<'a> Handshake<'a> {
         };
         match self.admit(&mut stream, &connect, stop, &permit).await {
             Ok(admitted) => self.start_session(stream, &connect, admitted, permit),
-            Err(rejection) => {
-                Box::pin(self.refuse(stream, rejection, Some(&connect))).await;
+            Err(error) => {
+                Box::pin(self.refuse(stream, error, Some(&connect))).await;
                 None
             }
         }
@@ -236,13 +251,8 @@ impl<'a> Handshake<'a> {
     }
 
     /// Records the refusal, if there is one, and tells the client.
-    async fn refuse(
-        &mut self,
-        stream: Stream,
-        rejection: Option<ConnectRejection>,
-        connect: Option<&Connect>,
-    ) {
-        let Some(rejection) = rejection else {
+    async fn refuse(&mut self, stream: Stream, error: HandshakeError, connect: Option<&Connect>) {
+        let HandshakeError::Rejected(rejection) = error else {
             return;
         };
         let user = connect.and_then(|connect| connect.user_name.as_ref());

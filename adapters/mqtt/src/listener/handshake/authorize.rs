@@ -17,7 +17,7 @@ use weida_net::accept::Entrance as _;
 
 use super::super::rejection::ConnectRejection;
 use super::super::stream::Stream;
-use super::Handshake;
+use super::{Handshake, HandshakeError};
 use crate::broker::acl::AccessDenied;
 use crate::broker::auth::{self, Credentials, Proof};
 use crate::broker::session::{
@@ -47,10 +47,10 @@ impl Handshake<'_> {
         connect: &Connect,
         stop: &CancellationToken,
         permit: &Permit,
-    ) -> Result<AcquiredSession, Option<ConnectRejection>> {
+    ) -> Result<AcquiredSession, HandshakeError> {
         let server = self.server;
         let remote = self.remote;
-        let reject = |reason, cause| Some(ConnectRejection::new(reason, cause));
+        let reject = |reason, cause| HandshakeError::Rejected(ConnectRejection::new(reason, cause));
         if stop.is_cancelled() {
             return Err(reject(
                 ReasonCode::ServerUnavailable,
@@ -61,7 +61,7 @@ impl Handshake<'_> {
         let identity = self.authenticate(stream, connect, permit).await?;
         let client = auth::client_info(&server.config, remote, requested_id);
         let checked = server.cx.security().check(&identity, client);
-        checked.map_err(|revocation| Some(revocation.into()))?;
+        checked.map_err(ConnectRejection::from)?;
         if requested_id.len() > server.mqtt().max_client_id_bytes.get() {
             return Err(reject(
                 ReasonCode::ClientIdentifierNotValid,
@@ -75,7 +75,7 @@ impl Handshake<'_> {
         let access = server
             .permissions_of(&login)
             .map_err(|denied| match denied {
-                AccessDenied::NoRule => Some(ConnectRejection::NOT_AUTHORIZED),
+                AccessDenied::NoRule => HandshakeError::Rejected(ConnectRejection::NOT_AUTHORIZED),
                 AccessDenied::ClientId => reject(
                     ReasonCode::ClientIdentifierNotValid,
                     RefusedCause::NotAuthorized,
@@ -85,7 +85,7 @@ impl Handshake<'_> {
         if let Some(denied) = will.take_if(|will| !access.may_set_will(&will.topic, will.retain)) {
             // A bridge sets a will below `$SYS` by default, and works without it.
             if !denied.topic.is_reserved() && !connect.bridge {
-                return Err(Some(ConnectRejection::NOT_AUTHORIZED));
+                return Err(ConnectRejection::NOT_AUTHORIZED.into());
             }
             info!(
                 %principal,
@@ -96,7 +96,7 @@ impl Handshake<'_> {
         let key = server.session_key(&login);
         let undecodable = server.cx.shared::<UndecodableSessions>();
         if undecodable.contains(|| StoredKey::of(&key)) {
-            return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
+            return Err(ConnectRejection::STORE_UNAVAILABLE.into());
         }
         server.claim_ownerless_queue(&login);
         let table_key = server.table_key(&key);
@@ -106,7 +106,7 @@ impl Handshake<'_> {
         let is_full = server.is_full() || server.shared.slots.is_full();
         if is_new && is_full && !(has_permission && self.evict_for(&login.identity)) {
             server.admission.record_refusal(LimitReached::Sessions);
-            return Err(Some(ConnectRejection::LIMIT));
+            return Err(ConnectRejection::LIMIT.into());
         }
         let expiry_secs = if is_new && !has_permission {
             // An offline session could not be evicted.
@@ -118,8 +118,8 @@ impl Handshake<'_> {
         // still resume and drain their messages.
         let check_store = || match server.sessions.journal().health() {
             _ if expiry_secs == 0 || !server.persists_sessions() => Ok(()),
-            StoreHealth::Failing => Err(Some(ConnectRejection::STORE_UNAVAILABLE)),
-            StoreHealth::Full if is_new => Err(Some(ConnectRejection::LIMIT)),
+            StoreHealth::Failing => Err(ConnectRejection::STORE_UNAVAILABLE),
+            StoreHealth::Full if is_new => Err(ConnectRejection::LIMIT),
             StoreHealth::Full | StoreHealth::Healthy => Ok(()),
         };
         check_store()?;
@@ -132,7 +132,7 @@ impl Handshake<'_> {
         }
         let (cost, priority) = Cost::of_connect(will, old_will);
         if !self.make_room(account, cost, priority, is_stored) {
-            return Err(Some(ConnectRejection::LIMIT));
+            return Err(ConnectRejection::LIMIT.into());
         }
         if let Some(tls) = &self.tls {
             tls.charge_to(account);
@@ -147,12 +147,12 @@ impl Handshake<'_> {
             table_key,
         };
         request.info.tls.clone_from(&self.tls);
-        let mut session_guard = self.acquire(&request).await.map_err(Some)?;
+        let mut session_guard = self.acquire(&request).await?;
         let registration = server.register(&session_guard.client_handle);
-        let registration = registration.map_err(|revocation| Some(revocation.into()))?;
+        let registration = registration.map_err(ConnectRejection::from)?;
         permit.logged_in(has_permission);
         if permit.is_evicted() {
-            return Err(Some(ConnectRejection::LIMIT));
+            return Err(ConnectRejection::LIMIT.into());
         }
         if session_guard.took_over {
             server.metrics.takeovers_same.add(1);
@@ -171,7 +171,7 @@ impl Handshake<'_> {
         let deadline = self.deadline.min(Instant::now() + COMMIT_TIMEOUT);
         if token != JournalToken::COMMITTED && timeout_at(deadline, committed).await.is_err() {
             // The client is rejected. Dropping the guard undoes the changes to the session.
-            return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
+            return Err(ConnectRejection::STORE_UNAVAILABLE.into());
         }
         // A full store commits the token without writing the session.
         check_store()?;
@@ -252,7 +252,7 @@ impl Handshake<'_> {
         stream: &mut Stream,
         connect: &Connect,
         permit: &Permit,
-    ) -> Result<Identity, Option<ConnectRejection>> {
+    ) -> Result<Identity, HandshakeError> {
         #[cfg(feature = "scram")]
         if connect.properties.authentication_method.is_some() {
             // The client derives a key, which can take it as long as TLS does.
@@ -281,7 +281,7 @@ impl Handshake<'_> {
             .metrics
             .logins
             .observe(started_at.elapsed().as_secs_f64());
-        identity.map_err(|error| Some(error.into()))
+        identity.map_err(|error| HandshakeError::Rejected(error.into()))
     }
 
     async fn acquire(&self, request: &SessionRequest) -> Result<SessionGuard, ConnectRejection> {

@@ -9,9 +9,8 @@ use tokio::time::timeout_at;
 use weida_engine::access::auth::{Identity, LoginError};
 use weida_engine::metrics::RefusedCause;
 
-use super::super::rejection::ConnectRejection;
 use super::super::stream::Stream;
-use super::Handshake;
+use super::{Handshake, HandshakeError};
 use crate::broker::auth;
 use crate::broker::auth::scram::ScramLogin;
 use crate::broker::io::WriteBuffer;
@@ -24,11 +23,11 @@ impl Handshake<'_> {
         &mut self,
         stream: &mut Stream,
         connect: &Connect,
-    ) -> Result<Identity, Option<ConnectRejection>> {
+    ) -> Result<Identity, HandshakeError> {
         let server = self.server;
         let security = server.cx.security();
         let listener = &server.config;
-        let reject = |error: LoginError| Some(ConnectRejection::from(error));
+        let reject = |error: LoginError| HandshakeError::Rejected(error.into());
         let client_first = connect.properties.authentication_data.as_deref();
         let started = ScramLogin::start(security, client_first.unwrap_or_default());
         let (login, server_first) = started.map_err(reject)?;
@@ -40,7 +39,7 @@ impl Handshake<'_> {
         let Ok(client_final) = response else {
             // Counted like any other handshake timeout.
             self.record_refusal(RefusedCause::Malformed);
-            return Err(None);
+            return Err(HandshakeError::Closed);
         };
         let client = auth::client_info(listener, self.remote, connect.client_id.as_str());
         let verified = login.finish(security, listener, client, &client_final?);
@@ -59,12 +58,13 @@ impl Handshake<'_> {
         &mut self,
         stream: &mut Stream,
         auth: &Packet,
-    ) -> Result<Bytes, Option<ConnectRejection>> {
-        self.send(stream, auth).await.map_err(|_| None)?;
+    ) -> Result<Bytes, HandshakeError> {
+        let sent = self.send(stream, auth).await;
+        sent.map_err(|_| HandshakeError::Closed)?;
         match self.next_event(stream).await? {
             Event::Auth(auth) => Ok(auth.properties.data.unwrap_or_default()),
             // The client aborted the exchange.
-            _ => Err(None),
+            _ => Err(HandshakeError::Closed),
         }
     }
 

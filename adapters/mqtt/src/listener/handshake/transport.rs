@@ -13,7 +13,7 @@ use weida_net::accept::{BoundedSocket, Deadline, Entrance as _, EntranceError};
 use super::super::rejection::ConnectRejection;
 use super::super::stream::{Stream, enable_quickack};
 use super::super::upgrade::upgrade;
-use super::Handshake;
+use super::{Handshake, HandshakeError};
 use crate::broker::auth::ClientAddr;
 use crate::codec::{Connect, ReasonCode};
 use crate::state::Event;
@@ -76,8 +76,8 @@ impl Handshake<'_> {
         let reason = match (self.read_connect(&mut stream).await, limit) {
             (Ok(_), AdmitError::TooFast) => ReasonCode::ConnectionRateExceeded,
             (Ok(_), AdmitError::TooMany) => ReasonCode::QuotaExceeded,
-            (Err(Some(rejection)), _) => rejection.reason,
-            (Err(None), _) => return,
+            (Err(HandshakeError::Rejected(rejection)), _) => rejection.reason,
+            (Err(HandshakeError::Closed), _) => return,
         };
         self.close(stream, reason).await;
     }
@@ -115,11 +115,11 @@ impl Handshake<'_> {
     pub(super) async fn read_connect(
         &mut self,
         stream: &mut Stream,
-    ) -> Result<Box<Connect>, Option<ConnectRejection>> {
+    ) -> Result<Box<Connect>, HandshakeError> {
         match self.next_event(stream).await? {
             Event::Connect(connect) => Ok(connect),
             // The state machine allows no other first packet.
-            _ => Err(None),
+            _ => Err(HandshakeError::Closed),
         }
     }
 
@@ -127,7 +127,7 @@ impl Handshake<'_> {
     pub(super) async fn next_event(
         &mut self,
         stream: &mut Stream,
-    ) -> Result<Event, Option<ConnectRejection>> {
+    ) -> Result<Event, HandshakeError> {
         let mut has_read = false;
         loop {
             let now = Instant::now().into_std();
@@ -147,21 +147,23 @@ impl Handshake<'_> {
                         ReasonCode::ClientIdentifierNotValid => RefusedCause::BadName,
                         _ => RefusedCause::Malformed,
                     };
-                    return Err(Some(ConnectRejection::new(reason, cause)));
+                    return Err(HandshakeError::Rejected(ConnectRejection::new(
+                        reason, cause,
+                    )));
                 }
             }
             match poll_fn(|cx| self.read.poll_fill(stream, cx)).await {
                 Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-                    return Err(Some(ConnectRejection::new(
+                    return Err(HandshakeError::Rejected(ConnectRejection::new(
                         ReasonCode::MalformedPacket,
                         RefusedCause::Malformed,
                     )));
                 }
                 // The client has left between packets, as a health check does.
-                Ok(0) | Err(_) if self.read.bytes.is_empty() => return Err(None),
+                Ok(0) | Err(_) if self.read.bytes.is_empty() => return Err(HandshakeError::Closed),
                 Ok(0) | Err(_) => {
                     self.record_refusal(RefusedCause::Malformed);
-                    return Err(None);
+                    return Err(HandshakeError::Closed);
                 }
                 Ok(_) => {}
             }
