@@ -64,7 +64,8 @@ export async function startTap(name, redraw) {
   if (tap.connection === connection) stopTap();
 }
 
-function testMessage() {
+/** Returns the form's message, with its headers in the field `headersField`. */
+function testMessage(headersField) {
   const headers = fieldValue("publish-headers")
     .split("\n")
     .filter((line) => line.trim() !== "")
@@ -75,18 +76,18 @@ function testMessage() {
   return {
     topic: fieldValue("publish-topic"),
     payload: fieldValue("publish-payload"),
-    headers,
+    [headersField]: headers,
     content_type: fieldValue("publish-type") || null,
     user: fieldValue("publish-user") || null,
   };
 }
 
-/** Posts the form's message to `path`, and keeps the response as `test[key]`. */
-async function submitTest(path, key, redraw) {
+/** Posts `message` to `path`, and keeps the response as `test[key]`. */
+async function submitTest(path, message, key, redraw) {
   const attempt = {};
   Object.assign(test, NO_TEST, { isPending: attempt });
   redraw();
-  const result = await request(path, "POST", testMessage()).then(
+  const result = await request(path, "POST", message).then(
     (response) => ({ [key]: response }),
     (error) => ({ error: error.message }),
   );
@@ -94,8 +95,9 @@ async function submitTest(path, key, redraw) {
   if (test.isPending === attempt) Object.assign(test, { isPending: false }, result);
 }
 
-export const tryMessage = (name, redraw) => submitTest(`${routePath(name)}:test`, "trial", redraw);
-export const publish = (name, redraw) => submitTest(`${routePath(name)}/publish`, "record", redraw);
+export const tryMessage = (name, redraw) => submitTest(`${routePath(name)}:test`, testMessage("meta"), "trial", redraw);
+export const publish = (name, redraw) =>
+  submitTest(`${routePath(name)}/publish`, testMessage("headers"), "record", redraw);
 
 /** The route state whose color stands for an outcome. All others are failures. */
 const OUTCOME_COLORS = {

@@ -47,7 +47,7 @@ pub(crate) struct TestMessage {
     /// Content type.
     content_type: Option<String>,
     /// Headers.
-    #[serde(default, alias = "headers")]
+    #[serde(default)]
     meta: Vec<(String, String)>,
     /// Name of the publishing user, for routes whose template uses it.
     user: Option<String>,
