@@ -28,7 +28,7 @@ use weida_engine::adapter::{
 };
 use weida_engine::{
     Pattern, Refusal, Rejection, RouteId, RouteTable, RouteTableError, SinkHandle, SourceHandle,
-    TaskScope,
+    TaskScope, WeakList,
 };
 use weida_net::RemovedRoutes;
 
@@ -61,7 +61,7 @@ pub(crate) struct RouteRegistry {
     known: Mutex<HashMap<RouteId, KnownRoute>>,
     active: ArcSwap<RouteSet>,
     /// The removed routes, while they are draining.
-    removed: Mutex<Vec<Weak<RouteHandle>>>,
+    removed: WeakList<RouteHandle>,
     pauses: pauses::Pauses,
     /// Closes all routes, including the removed ones.
     pub(crate) close: CancellationToken,
@@ -133,7 +133,7 @@ impl RouteRegistry {
             tracer,
             known: Mutex::default(),
             active: ArcSwap::default(),
-            removed: Mutex::default(),
+            removed: WeakList::default(),
             close: CancellationToken::new(),
         })
     }
@@ -148,8 +148,7 @@ impl RouteRegistry {
 
     /// Returns the removed routes that are still delivering their messages.
     pub(crate) fn draining(&self) -> Vec<Arc<RouteHandle>> {
-        let removed = self.removed.lock();
-        let routes = removed.iter().filter_map(Weak::upgrade);
+        let routes = self.removed.to_vec().into_iter();
         // The engines do not know of the summaries that the open periods have yet to become.
         let may_have_messages = |route: &RouteHandle| {
             let config = route.config();
@@ -244,13 +243,12 @@ impl RouteRegistry {
 
         let mut draining = Vec::<DrainingRoute>::new();
         let mut tokens = HashMap::<RouteId, CancellationToken>::new();
-        self.removed.lock().retain(|route| route.strong_count() > 0);
         for old in before.all() {
             if table.get(old.id()).is_some() {
                 continue;
             }
             old.stop_timer();
-            self.removed.lock().push(Arc::downgrade(old));
+            self.removed.push(old);
             let is_disabled = table.configured.contains(old.id());
             let delivery_time = delivery_time(old.config(), config);
             let route = Arc::clone(old);

@@ -13,9 +13,9 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use weida_engine::StoreError;
 use weida_engine::engine::{DeadLetter, RouteEnds, StoreUnavailable};
 use weida_engine::store::{Batch, StoreClock};
+use weida_engine::{StoreError, WeakList};
 
 use self::index::ROW_OVERHEAD_BYTES;
 pub(crate) use self::index::{DeadLetterGroup, DeadLetterIndex, DeadLetterUsage, IndexLimits};
@@ -36,7 +36,7 @@ const PAGE_BYTES: usize = 1 << 20;
 type DeadLetterPage = Vec<(u64, DeadLetterRow<'static>)>;
 
 /// The dead-letter queues that share the room in a store on disk.
-pub(super) type SharedRoom = Mutex<Vec<Weak<DeadLetterQueue>>>;
+pub(super) type SharedRoom = WeakList<DeadLetterQueue>;
 
 /// The dead letters of one route, limited by `dead_letter.max_messages` and `max_bytes`. A single
 /// message may exceed the byte limit.
@@ -103,9 +103,7 @@ impl DeadLetterQueue {
             values: Arc::new(values),
         });
         if let Some(room) = &queue.room {
-            let mut queues = room.lock();
-            queues.retain(|other| other.strong_count() > 0);
-            queues.push(Arc::downgrade(&queue));
+            room.push(&queue);
         }
         queue
     }
@@ -127,7 +125,7 @@ impl DeadLetterQueue {
         let Some(room) = &self.room else {
             return Vec::new();
         };
-        room.lock().iter().filter_map(Weak::upgrade).collect()
+        room.to_vec()
     }
 
     /// Replaces the default limits by the room that the store has for this queue now.

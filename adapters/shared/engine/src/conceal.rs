@@ -5,35 +5,16 @@
 //! keeps one list of each kind of value.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Weak};
 
-use parking_lot::RwLock;
+use crate::WeakList;
 
 /// A shorter value would also be found in unrelated words and numbers.
 const MIN_DISTINCT_BYTES: usize = 8;
 
-/// The values in the paths of the configurations that are loaded.
-pub(crate) static IN_PATHS: Registry<Replacement> = Registry(RwLock::new(Vec::new()));
+/// The values in the paths of the configurations that are loaded, with one slice for each.
+pub(crate) static IN_PATHS: WeakList<[Replacement]> = WeakList::new();
 /// The names and whole values of the headers that have variables in those configurations.
-pub(crate) static IN_HEADERS: Registry<(String, Replacement)> = Registry(RwLock::new(Vec::new()));
-
-/// One list for each configuration.
-pub(crate) struct Registry<T>(RwLock<Vec<Weak<[T]>>>);
-
-impl<T> Registry<T> {
-    /// Adds `list` for as long as it exists.
-    pub(crate) fn register(&self, list: &Arc<[T]>) {
-        if !list.is_empty() {
-            let mut lists = self.0.write();
-            lists.retain(|list| list.strong_count() > 0);
-            lists.push(Arc::downgrade(list));
-        }
-    }
-
-    fn lists(&self) -> Vec<Arc<[T]>> {
-        self.0.read().iter().filter_map(Weak::upgrade).collect()
-    }
-}
+pub(crate) static IN_HEADERS: WeakList<[(String, Replacement)]> = WeakList::new();
 
 /// A text that variables have produced, and the way in which the file spells it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,7 +70,7 @@ pub(crate) fn replace<'a, 'r>(
 /// a `path` key, or into the path or query of a URL.
 #[must_use]
 pub fn path_variables(text: &str) -> Cow<'_, str> {
-    let lists = IN_PATHS.lists();
+    let lists = IN_PATHS.to_vec();
     replace(text, lists.iter().flat_map(|list| list.iter()))
 }
 
@@ -97,7 +78,7 @@ pub fn path_variables(text: &str) -> Cow<'_, str> {
 /// at least eight bytes is also recognized under another name, which a protocol may have given it.
 #[must_use]
 pub fn header_variables<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
-    let lists = IN_HEADERS.lists();
+    let lists = IN_HEADERS.to_vec();
     let mut headers = lists.iter().flat_map(|list| list.iter());
     let found = headers.find(|(own_name, own)| {
         own.value == value && (own.is_distinct() || own_name.eq_ignore_ascii_case(name))

@@ -61,6 +61,7 @@ pub mod metrics;
 pub mod sink;
 pub mod store;
 pub mod traffic;
+mod weak_list;
 
 #[cfg(feature = "test-util")]
 pub use adapter::memory::MemoryRouteTable;
@@ -102,6 +103,7 @@ pub use message::terms::{Guarantee, Keeps, MaxWait, Terms, WriterKeys};
 pub use message::topic::Topic;
 pub use message::untrusted::Untrusted;
 pub use store::{CommitToken, MemoryStore, Store, StoreError};
+pub use weak_list::WeakList;
 
 /// The examples of the README run as tests.
 #[cfg(doctest)]

@@ -7,7 +7,7 @@
 
 use std::future::pending;
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -26,7 +26,7 @@ use weida_core::{DEFAULT_PORT, LossCause};
 use weida_engine::adapter::Peers;
 use weida_engine::config::LinkSettings;
 use weida_engine::remedy::START_SERVER;
-use weida_engine::{Backoff, BoxFuture, Reason};
+use weida_engine::{Backoff, BoxFuture, Reason, WeakList};
 
 use super::clock::millis;
 use super::dial_error::{DialError, is_ban};
@@ -109,7 +109,7 @@ impl Dialer {
     fn new(context: &RuntimeContext, url: EndpointAddr) -> Self {
         let shared = Arc::new(RemoteShared {
             state: watch::Sender::new(RemoteState::Down(None)),
-            sinks: Mutex::default(),
+            sinks: WeakList::default(),
         });
         Self {
             runtime: context.runtime.clone(),
@@ -355,11 +355,8 @@ impl Dialer {
     }
 
     fn backlog(&self) -> u64 {
-        let sinks = self.shared.sinks.lock().clone();
-        let counters = sinks
-            .iter()
-            .filter_map(Weak::upgrade)
-            .map(|sink| sink.counters());
+        let sinks = self.shared.sinks.to_vec();
+        let counters = sinks.iter().map(|sink| sink.counters());
         counters
             .map(|counters| counters.queued + counters.in_flight)
             .sum()

@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use weida::{ConnectionId, EndpointAddr, Fingerprint, RawConnection};
 use weida_engine::adapter::RouteStats;
-use weida_engine::{Backoff, Completer, ConnectionState, Reason};
+use weida_engine::{Backoff, Completer, ConnectionState, Reason, WeakList};
 
 use super::frame::{Frame, Purpose};
 use super::shares::{PeerShare, StreamCount};
@@ -49,7 +49,7 @@ pub(super) struct RemoteShared {
     /// Also changes when the hub has reloaded.
     pub(super) state: watch::Sender<RemoteState>,
     /// The routes that send to the peer.
-    pub(super) sinks: Mutex<Vec<Weak<Completer>>>,
+    pub(super) sinks: WeakList<Completer>,
 }
 
 type QueueLock = Weak<tokio::sync::Mutex<()>>;
@@ -119,9 +119,7 @@ impl Remote {
 
     /// Includes a route's messages in the backlog that is reported to the hub, while `sink` exists.
     pub(crate) fn add_sink(&self, sink: &Arc<Completer>) {
-        let mut sinks = self.shared.sinks.lock();
-        sinks.retain(|sink| sink.strong_count() > 0);
-        sinks.push(Arc::downgrade(sink));
+        self.shared.sinks.push(sink);
     }
 
     /// Waits until the route that a reload has replaced has finished with a queue. The hub would

@@ -1,9 +1,11 @@
 //! The retirement of a gateway, which leaves its work to other gateways for good.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+
+use crate::WeakList;
 
 /// The signal that the gateway retires, and the work that components have left. A component gets
 /// this value from [`Process::shared`](super::Process::shared).
@@ -14,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug, Default)]
 pub struct Retirement {
     begun: CancellationToken,
-    parts: Mutex<Vec<Weak<RetirementProgress>>>,
+    parts: WeakList<RetirementProgress>,
 }
 
 impl Retirement {
@@ -42,9 +44,7 @@ impl Retirement {
             subject,
             remaining: Mutex::new(Some(remaining)),
         });
-        let mut parts = self.parts.lock();
-        parts.retain(|part| part.strong_count() > 0);
-        parts.push(Arc::downgrade(&progress));
+        self.parts.push(&progress);
         progress
     }
 
@@ -52,7 +52,7 @@ impl Retirement {
     #[must_use]
     pub fn remaining(&self) -> Vec<(String, &'static str)> {
         let mut all = Vec::new();
-        for part in self.parts.lock().iter().filter_map(Weak::upgrade) {
+        for part in self.parts.to_vec() {
             let remaining = *part.remaining.lock();
             all.extend(remaining.map(|reason| (part.subject.clone(), reason)));
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 use std::{fmt, io};
 
@@ -20,15 +20,15 @@ use super::mask::{is_variable_name, redact};
 use super::tree::{Entry, join};
 use super::variables::whole_variable;
 use super::{Context, Diagnostics, Location, MIB, files};
-use crate::report;
+use crate::{WeakList, report};
 
 type SecretText = Arc<Zeroizing<String>>;
 
 /// The secrets that exist in this process, for [`Secret::redact_all`].
-static KNOWN: Mutex<Vec<Weak<Zeroizing<String>>>> = Mutex::new(Vec::new());
+static KNOWN: WeakList<Zeroizing<String>> = WeakList::new();
 
 /// The secret files that are in use in this process, for [`Secret::unusable_files`].
-static FILES: Mutex<Vec<Weak<SecretFile>>> = Mutex::new(Vec::new());
+static FILES: WeakList<SecretFile> = WeakList::new();
 
 /// Returns the stand-in for a secret whose file or variable is missing. No client can guess it, and its 40
 /// hexadecimal digits are valid as every kind of secret.
@@ -48,9 +48,7 @@ fn placeholder(source: &Path) -> String {
 
 fn register(text: Zeroizing<String>) -> SecretText {
     let text = Arc::new(text);
-    let mut known = KNOWN.lock();
-    known.retain(|text| text.strong_count() > 0);
-    known.push(Arc::downgrade(&text));
+    KNOWN.push(&text);
     text
 }
 
@@ -95,7 +93,7 @@ impl Secret {
     /// A secret that may be an ordinary word stays, because the gap would reveal it.
     #[must_use]
     pub fn redact_all(text: &str) -> String {
-        let known = Vec::from_iter(KNOWN.lock().iter().filter_map(Weak::upgrade));
+        let known = KNOWN.to_vec();
         let secrets = known.iter().map(|secret| secret.as_str());
         redact(text, secrets.filter(|secret| !Self::may_be_word(secret)))
     }
@@ -122,9 +120,7 @@ impl Secret {
         });
         let path = path.to_owned();
         let file = Arc::new(SecretFile { path, last_read });
-        let mut in_use = FILES.lock();
-        in_use.retain(|file| file.strong_count() > 0);
-        in_use.push(Arc::downgrade(&file));
+        FILES.push(&file);
         self.file = Some(file);
         self
     }
@@ -195,7 +191,7 @@ impl Secret {
     /// secret cannot be renewed.
     #[must_use]
     pub fn unusable_files(paths: &BTreeSet<PathBuf>) -> BTreeMap<PathBuf, io::Error> {
-        let in_use = Vec::from_iter(FILES.lock().iter().filter_map(Weak::upgrade));
+        let in_use = FILES.to_vec();
         let mut unusable = BTreeMap::new();
         for file in in_use.iter().filter(|file| paths.contains(&file.path)) {
             let is_valid = file.last_read.lock().is_valid;

@@ -242,7 +242,7 @@ pub(super) struct Expansions {
     strings: BTreeMap<Position, Expansion>,
     /// The values that are concealed in the diagnostics of other lines too.
     distinct: BTreeSet<Replacement>,
-    /// These two keep their values [registered](conceal::Registry::register).
+    /// These two keep their values in [`conceal::IN_PATHS`] and [`conceal::IN_HEADERS`].
     _in_paths: Arc<[Replacement]>,
     _in_headers: Arc<[(String, Replacement)]>,
 }
@@ -254,11 +254,11 @@ impl Expansions {
         let in_paths = values.clone().filter(|(_, is_in_path)| *is_in_path);
         let in_paths = BTreeSet::from_iter(in_paths.map(|(value, _)| value.clone()));
         let in_paths = Arc::from_iter(in_paths);
-        conceal::IN_PATHS.register(&in_paths);
+        conceal::IN_PATHS.push(&in_paths);
         let header = |string: &Expansion| string.header.clone().zip(string.whole());
         let in_headers = BTreeSet::from_iter(strings.values().filter_map(header));
         let in_headers = Arc::from_iter(in_headers);
-        conceal::IN_HEADERS.register(&in_headers);
+        conceal::IN_HEADERS.push(&in_headers);
         Self {
             distinct: values.map(|(value, _)| value.clone()).collect(),
             _in_paths: in_paths,
