@@ -45,11 +45,15 @@ impl Format {
         }
     }
 
-    /// Returns the bytes that end a record.
-    pub(crate) const fn line_break(&self) -> &'static [u8] {
+    /// Examines a file's last line, which has no line break.
+    pub(crate) fn last_record(&self, line: &[u8]) -> LastRecord {
         match self {
-            Self::JsonLines => b"\n",
-            Self::Csv { .. } => b"\r\n",
+            Self::JsonLines if json_line::is_whole(line) => LastRecord::Whole,
+            // A row whose last field was cut looks like a whole one.
+            Self::Csv { columns, .. } if csv_row::has_fields(line, columns.len()) => {
+                LastRecord::Unknown
+            }
+            Self::JsonLines | Self::Csv { .. } => LastRecord::Cut,
         }
     }
 
@@ -86,6 +90,17 @@ impl Format {
         }
         Ok(())
     }
+}
+
+/// A record without a line break at the end of a file. A crash can have cut it before it was
+/// acknowledged, or an editor can have removed the line break of a delivered one.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum LastRecord {
+    /// Only its `\n` is missing.
+    Whole,
+    Cut,
+    /// It must be neither removed nor followed by other records.
+    Unknown,
 }
 
 /// See [`Format::record_ends`].

@@ -24,7 +24,7 @@ use weida_engine::adapter::StoreFolder;
 
 use self::ledger::{Entry, Ledger};
 use self::root::{Root, RootId};
-use crate::codec::Format;
+use crate::codec::{Format, LastRecord};
 use crate::error::{Outage, WriteError};
 
 /// The most files for one name, such as `log.csv` and `log~2.csv`.
@@ -50,8 +50,6 @@ pub(crate) struct Folder {
     /// By the [key](Entry::key) of each file that this process has created or found, the folder in
     /// which it was.
     found_in: HashMap<u64, RootId>,
-    /// A crash can have cut only those files that have not changed since.
-    created_at: SystemTime,
     /// When the last sweep began. Files that have not changed since are still the gateway's.
     swept_at: Option<SystemTime>,
 }
@@ -64,7 +62,6 @@ impl Folder {
             ledger: Ledger::new(path, data_dir),
             checked: HashMap::new(),
             found_in: HashMap::new(),
-            created_at: SystemTime::now(),
             swept_at: None,
         }
     }
@@ -120,7 +117,7 @@ impl Folder {
                 parent.sync_all()?;
             }
             if let Err(error) = file.write_all(content).and_then(|()| file.sync_data()) {
-                // If this fails too, the next write ends the line.
+                // If this fails too, the next write finds the incomplete record.
                 let _: io::Result<()> = file.set_len(length);
                 // No retry would help at the limit of the file system, such as 4 GiB on FAT32.
                 if error.kind() == io::ErrorKind::FileTooLarge && length > 0 {
@@ -136,8 +133,8 @@ impl Folder {
         Err(WriteError::Name(error))
     }
 
-    /// Returns the length of a file, after removing half a record from its end. Returns `None` for a
-    /// file that must stay as it is: one of another format, or a damaged one of another writer.
+    /// Returns the length of a file, after making it end with a whole record. Returns `None` for a
+    /// file that must stay as it is: one of another format, or one whose end is unsafe to repair.
     fn usable_length(
         &mut self,
         name: &str,
@@ -157,25 +154,31 @@ impl Folder {
         {
             return Ok(is_usable.then_some(length));
         }
-        let whole = tail::whole_length(file, length, format)?;
+        let whole = tail::whole_length(file, length, format.record_ends())?;
         if whole == length {
             return Ok(Some(length));
         }
-        if !self.ledger.has(name, file).map_err(Outage::Ledger)? {
-            self.set_checked(metadata.ino(), length, false);
-            return Ok(None);
+        let last_record = if self.ledger.has(name, file).map_err(Outage::Ledger)? {
+            tail::last_record(file, whole, length, format)?
+        } else {
+            LastRecord::Unknown
+        };
+        match last_record {
+            LastRecord::Whole => {
+                file.write_all(b"\n")?;
+                Ok(Some(length + 1))
+            }
+            LastRecord::Cut => {
+                file.set_len(whole)?;
+                let bytes = length - whole;
+                warn!(file = ?Untrusted(name), bytes, "removed an incomplete record");
+                Ok(Some(whole))
+            }
+            LastRecord::Unknown => {
+                self.set_checked(metadata.ino(), length, false);
+                Ok(None)
+            }
         }
-        // An editor may have dropped the line break after a record that was acknowledged.
-        if metadata.modified()? > self.created_at {
-            file.write_all(format.line_break())?;
-            let length = length + format.line_break().len() as u64;
-            let is_whole = tail::whole_length(file, length, format)? == length;
-            self.set_checked(metadata.ino(), length, is_whole);
-            return Ok(is_whole.then_some(length));
-        }
-        file.set_len(whole)?;
-        warn!(file = ?Untrusted(name), bytes = length - whole, "removed an incomplete record");
-        Ok(Some(whole))
     }
 
     fn set_checked(&mut self, inode: u64, length: u64, is_usable: bool) {

@@ -78,6 +78,19 @@ fn is_negative_number(text: &str) -> bool {
     text.starts_with('-') && text.parse::<f64>().is_ok_and(f64::is_finite)
 }
 
+/// Returns whether `line` has at least `count` fields, and leaves no quote open.
+pub(super) fn has_fields(line: &[u8], count: usize) -> bool {
+    let mut position = Position::FieldStart;
+    let mut fields = 1;
+    for &byte in line {
+        if byte == b',' && !matches!(position, Position::Quoted) {
+            fields += 1;
+        }
+        position.ends_at(byte);
+    }
+    fields >= count && !matches!(position, Position::Quoted)
+}
+
 /// The place of a reader in a record. A line break inside quotes does not end the record.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Position {

@@ -34,6 +34,11 @@ pub(super) fn write(envelope: &Envelope, time: DateTime<Utc>, out: &mut Vec<u8>)
     out.extend_from_slice(b"}\n");
 }
 
+/// Returns whether `line` is a whole record. No shorter start of an object is valid JSON.
+pub(super) fn is_whole(line: &[u8]) -> bool {
+    serde_json::from_slice::<IgnoredAny>(line).is_ok()
+}
+
 fn write_value(value: &(impl Serialize + ?Sized), out: &mut Vec<u8>) {
     serde_json::to_writer(out, value).expect("text and maps of text are valid JSON");
 }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use crate::codec::{Format, RecordEnds};
+use crate::codec::{Format, LastRecord, RecordEnds};
 
 const CHUNK_BYTES: u64 = 64 * 1024;
 
@@ -21,8 +21,7 @@ pub(super) fn has_format(file: &File, format: &Format) -> io::Result<bool> {
 }
 
 /// Returns the end of the last whole record in a file of `length` bytes, which is not empty.
-pub(super) fn whole_length(file: &File, length: u64, format: &Format) -> io::Result<u64> {
-    let mut ends = format.record_ends();
+pub(super) fn whole_length(file: &File, length: u64, mut ends: RecordEnds) -> io::Result<u64> {
     // A row of CSV can contain line breaks, so its end can only be found from the start.
     if matches!(ends, RecordEnds::Lines) && read(file, length - 1, 1)? == b"\n" {
         return Ok(length);
@@ -38,6 +37,20 @@ pub(super) fn whole_length(file: &File, length: u64, format: &Format) -> io::Res
         }
     }
     Ok(whole)
+}
+
+/// Examines the bytes from `start` to the file's `length`, in which no record ends.
+pub(super) fn last_record(
+    file: &File,
+    start: u64,
+    length: u64,
+    format: &Format,
+) -> io::Result<LastRecord> {
+    // After an edit that has left a quote open, any number of delivered rows look like one.
+    if whole_length(file, length, RecordEnds::Lines)? > start {
+        return Ok(LastRecord::Unknown);
+    }
+    Ok(format.last_record(&read(file, start, length - start)?))
 }
 
 fn read(file: &File, offset: u64, length: u64) -> io::Result<Vec<u8>> {

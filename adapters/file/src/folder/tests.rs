@@ -47,16 +47,21 @@ impl Fixture {
     }
 }
 
-fn csv(column: &str) -> Format {
-    Format::new(&[(column.to_owned(), String::new())])
+fn csv(header: &str) -> Format {
+    let column = |name: &str| (name.to_owned(), String::new());
+    Format::new(&Vec::from_iter(header.split(',').map(column)))
 }
 
 #[test]
-fn half_a_record_is_removed_wherever_a_crash_has_cut_it() {
-    for (format, record) in [(Format::JsonLines, LINE), (csv("a"), "\"x\"\"\r\ny\"\r\n")] {
+fn record_that_a_crash_has_cut_is_removed() {
+    for (format, record, lost_end) in [
+        (Format::JsonLines, LINE, "}\n"),
+        (csv("a,b"), "\"x\"\",\r\n\",y\r\n", "\n\",y\r\n"),
+        (csv("a,b"), "\"x,\",y\r\n", ",y\r\n"),
+    ] {
         let mut fixture = Fixture::new();
         fixture.write(&format, "a/log", record).unwrap();
-        for cut in 0..record.len() {
+        for cut in 0..=record.strip_suffix(lost_end).unwrap().len() {
             let whole = fixture.read("a/log");
             fs::write(fixture.path("a/log"), format!("{whole}{}", &record[..cut])).unwrap();
             fixture.restart();
@@ -70,16 +75,33 @@ fn half_a_record_is_removed_wherever_a_crash_has_cut_it() {
 }
 
 #[test]
-fn record_whose_line_break_an_editor_has_dropped_stays() {
-    let mut fixture = Fixture::new();
-    fixture.write(&csv("a"), "log.csv", "1\r\n").unwrap();
-    fixture.write(&csv("a"), "log.csv", "2\r\n").unwrap();
-    let mut edited = File::create(fixture.path("log.csv")).unwrap();
-    edited.write_all(b"a\r\n1\r\n2").unwrap();
-    // The file system's clock can be a few milliseconds behind.
-    edited.set_modified(SystemTime::now()).unwrap();
-    fixture.write(&csv("a"), "log.csv", "3\r\n").unwrap();
-    assert_eq!(fixture.read("log.csv"), "a\r\n1\r\n2\r\n3\r\n");
+fn json_record_whose_line_break_an_editor_has_dropped_stays() {
+    for restarts in [false, true] {
+        let mut fixture = Fixture::new();
+        let lines = LINE.repeat(2);
+        fixture.write(&Format::JsonLines, "log", &lines).unwrap();
+        fs::write(fixture.path("log"), lines.trim_end()).unwrap();
+        if restarts {
+            fixture.restart();
+        }
+        fixture.write(&Format::JsonLines, "log", LINE).unwrap();
+        assert_eq!(fixture.read("log"), LINE.repeat(3));
+    }
+}
+
+#[test]
+fn csv_file_whose_last_row_may_have_been_delivered_gets_a_successor() {
+    let format = csv("a,b");
+    for end in ["3,4", "3,4\r", "3,", "3,\"4\"", "\"3,4\r\n5,6\r\n"] {
+        let mut fixture = Fixture::new();
+        fixture.write(&format, "log", "1,2\r\n").unwrap();
+        let edited = fixture.read("log") + end;
+        fs::write(fixture.path("log"), &edited).unwrap();
+        fixture.restart();
+        fixture.write(&format, "log", "7,8\r\n").unwrap();
+        assert_eq!(fixture.read("log"), edited);
+        assert_eq!(fixture.read("log~2"), "a,b\r\n7,8\r\n");
+    }
 }
 
 #[test]
