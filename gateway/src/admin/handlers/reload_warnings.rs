@@ -19,7 +19,7 @@ pub(super) struct StateBeforeReload {
 
 struct RunningState {
     owned: OwnedState,
-    /// Whether it includes messages in memory, which the route may still return to their source.
+    /// Whether it includes messages in memory or open periods, which may not end up in the store.
     is_estimate: bool,
 }
 
@@ -29,18 +29,30 @@ impl StateBeforeReload {
         let by_id = routes.iter().map(|route| (route.id().as_str(), route));
         let by_id = HashMap::<_, _>::from_iter(by_id);
         let registry = state.started_registry();
-        let mut running = Vec::new();
-        for mut owned in registry
+        let owned_state = registry
             .iter()
-            .flat_map(|registry| registry.owned_state(true))
-        {
-            let Some(route) = by_id.get(owned.route.as_str()) else {
-                continue;
-            };
+            .flat_map(|registry| registry.owned_state(true));
+        let owned_state = owned_state.map(|owned| (owned.route.clone(), owned));
+        let mut owned_state = HashMap::<_, _>::from_iter(owned_state);
+        let mut running = Vec::new();
+        for route in routes.iter() {
+            let id = route.id().as_str();
+            let mut owned = owned_state.remove(id).unwrap_or_else(|| OwnedState {
+                route: id.to_owned(),
+                messages: 0,
+                source_state: Vec::new(),
+            });
             let stored = route.shared().stored_messages();
-            // Such a route delivers the messages in its memory when it is removed.
             if let (RouteState::Idle | RouteState::Flowing, _) = route.state(Instant::now()) {
+                // Such a route delivers the messages in its memory when it is removed.
                 owned.messages = stored;
+            } else if let Some(origin) = route.config().summaries_of()
+                && let Some(origin) = by_id.get(origin.as_str())
+            {
+                // The removal ends the open periods, and this route spools their summaries. The
+                // pending ones include those that it already has in memory.
+                let pending = origin.pending_summaries() as u64;
+                owned.messages = owned.messages.max(stored + pending);
             }
             if owned.messages > 0 || !owned.source_state.is_empty() {
                 let is_estimate = owned.messages > stored;

@@ -123,3 +123,19 @@ fn retirement_ends_the_periods_and_waits_for_their_summaries() {
     wait_until(|| gateway.get("retire")["state"] == "retired");
     assert_eq!(gateway.get("routes/minutes.summary")["delivered"], 1);
 }
+
+#[test]
+fn reload_warns_that_a_renamed_route_leaves_the_summary_of_its_open_period() {
+    let cloud = Server::start();
+    let gateway = run_recipe("Send a summary for each minute", &cloud);
+    gateway.request("POST", "routes/minutes.summary:pause");
+    publish(&mut gateway.client("press"), "plant/press", "1");
+    wait_until(|| gateway.get("routes/minutes")["delivered"] == 1);
+
+    gateway.edit("name = \"minutes\"", "name = \"renamed\"");
+    let warnings = gateway.request("POST", "reload")["warnings"].to_string();
+    let expected = "`minutes.summary` was removed or renamed, and may leave state without a route: \
+                    1 stored messages";
+    assert!(warnings.contains(expected), "{warnings}");
+    wait_until(|| gateway.has_alarm("spool_orphaned", "minutes.summary"));
+}
