@@ -5,6 +5,7 @@ mod import;
 mod init;
 mod route_test;
 mod snapshots;
+mod values;
 
 use std::io::Write as _;
 use std::path::Path;

@@ -162,6 +162,13 @@ fn number_is_no_date_or_time_of_day_unless_its_unit_is_clear() {
 }
 
 #[test]
+fn whole_number_beyond_64_bits_keeps_its_digits_in_jsonb() {
+    for json in ["89441000301234567891", r#"{"sim":[-89441000301234567891]}"#] {
+        assert_eq!(convert("jsonb_out", json).unwrap(), json);
+    }
+}
+
+#[test]
 fn escaped_zero_byte_does_not_fit_jsonb() {
     for (type_name, json, fits) in [
         ("jsonb", r#"{"a": "x\u0000"}"#, false),
