@@ -802,12 +802,22 @@ fn commands_page_is_up_to_date() {
         words.map(str::to_owned).collect()
     };
     let entry = |words: &[&str]| {
-        let (global, rest) = split_section(&help(words), "Global options:");
-        assert!(global.contains("--config"), "{words:?}");
-        let (_, own) = split_section(&rest, "Connection options:");
-        let own = without_boilerplate(&own);
+        let name = words.join(" ");
         let level = "#".repeat(words.len() + 1);
-        format!("\n{level} `{}`\n\n```text\n{own}\n```\n", words.join(" "))
+        let heading = format!("\n{level} `{name}`\n");
+        let full = help(words);
+        let (global, rest) = split_section(&full, "Global options:");
+        assert!(global.contains("--config"), "{words:?}");
+        // The entries of a group's commands say all that its own help does.
+        if !commands(&full).is_empty() {
+            return heading;
+        }
+        let (_, own) = split_section(&rest, "Connection options:");
+        let own = without_boilerplate(&own) + "\n";
+        // A usage without arguments only repeats the heading.
+        let bare_usage = format!("\n\nUsage: weida-gateway {name}\n");
+        let own = own.replace(&bare_usage, "\n");
+        format!("{heading}\n```text\n{own}```\n")
     };
     let whole = help(&[]);
     let overview = without_boilerplate(&whole);
