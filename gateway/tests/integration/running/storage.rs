@@ -317,7 +317,11 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
 
 #[test]
 fn replay_overwrites_a_newer_retained_message_only_if_it_is_forced() {
-    let (gateway, socket) = with_route_keys("overflow = 'block'", "");
+    let (mut gateway, socket) = configure_with_broker("", "");
+    gateway.edit("name = 'out'", "name = 'out'\noverflow = 'block'");
+    // A value that the listener retains might be sent twice, because a new connection gets those.
+    gateway.edit("qos = 1", "qos = 1, retain = true");
+    gateway.start();
     let mut broker = accept_mqtt(&socket);
     let mut client = gateway.client("a");
     let mut confirm = |reason| {
@@ -326,7 +330,7 @@ fn replay_overwrites_a_newer_retained_message_only_if_it_is_forced() {
         publish
     };
     for (payload, reason) in [("open", 0x99), ("closed", SUCCESS)] {
-        client.send(0x33, &[b"\0\x01t\0\x01\0", payload.as_bytes()].concat());
+        client.send(0x32, &[b"\0\x01t\0\x01\0", payload.as_bytes()].concat());
         confirm(reason);
         client.receive(0x40);
     }
