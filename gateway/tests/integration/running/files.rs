@@ -21,13 +21,14 @@ fn gateway(tables: &str, folder: &Path) -> BlockingGateway {
 #[test]
 fn recipe_writes_json_lines_and_csv() {
     let broker = BlockingGateway::run(MQTT);
+    // A value that is retained while the routes subscribe could arrive twice.
+    let mut device = broker.client("device");
+    device.publish_retained("plant/press/temp", r#"{"value": -2.50}"#);
     let folder = tempfile::tempdir().unwrap();
     let recipe = recipe("Archive messages in files").replace("localhost", &broker.address());
     let mut gateway = gateway(&recipe, folder.path());
     assert!(gateway.stdout_of("check --connect").contains("is writable"));
     gateway.start();
-    let mut device = broker.client("device");
-    device.publish_retained("plant/press/temp", r#"{"value": -2.50}"#);
     for route in ["routes/archive", "routes/temperatures"] {
         wait_until(|| gateway.get(route)["delivered"] == 1);
     }
