@@ -221,14 +221,16 @@ fn check_call(tree: &IdedExpr, call: &CallExpr) -> Checked {
     }
     let result = match try_samples(call, &operands, &types) {
         Ok(result) => result,
-        Err(Some(error)) => return fail(tree, EvalProblem::from(error).to_string()),
-        Err(None) if name == "@+" && types.contains(&Types::MAP) => {
+        Err(CallError::AlwaysFails(error)) => {
+            return fail(tree, EvalProblem::from(error).to_string());
+        }
+        Err(CallError::WrongTypes) if name == "@+" && types.contains(&Types::MAP) => {
             return fail(
                 tree,
                 "`+` does not apply to maps; write `a.merge(b)`".to_owned(),
             );
         }
-        Err(None) => {
+        Err(CallError::WrongTypes) => {
             let types = Vec::from_iter(types.iter().map(Types::to_string)).join(" and ");
             let name = name.trim_matches(['_', '@']);
             return fail(tree, format!("`{name}` does not apply to {types}"));
@@ -241,13 +243,21 @@ fn check_call(tree: &IdedExpr, call: &CallExpr) -> Checked {
     })
 }
 
+/// The reason why a call cannot succeed for any message.
+enum CallError {
+    /// No combination of its operands' types is valid.
+    WrongTypes,
+    /// Its literal operands cause this error.
+    AlwaysFails(ExecutionError),
+}
+
 /// Evaluates a call for each combination of its operands' types, and returns the types of the
-/// results. Fails with `None` if no combination is valid, or with the error of a constant call.
+/// results.
 fn try_samples(
     call: &CallExpr,
     operands: &[&IdedExpr],
     types: &[Types],
-) -> Result<Types, Option<ExecutionError>> {
+) -> Result<Types, CallError> {
     let mut probe = CallExpr {
         func_name: call.func_name.clone(),
         target: None,
@@ -290,16 +300,20 @@ fn try_samples(
                 | ExecutionError::UnsupportedBinaryOperator(..)
                 | ExecutionError::ValuesNotComparable(..),
             ) => 0,
-            Err(error) if variables.is_empty() => return Err(Some(error)),
+            Err(error) if variables.is_empty() => return Err(CallError::AlwaysFails(error)),
             // These errors depend only on the last argument: a time zone, or a size.
             Err(ExecutionError::FunctionError { function, message })
                 if ends_in_literal && matches!(&*function, "timezone" | "readInt") =>
             {
-                return Err(Some(ExecutionError::FunctionError { function, message }));
+                let error = ExecutionError::FunctionError { function, message };
+                return Err(CallError::AlwaysFails(error));
             }
             // Another value of the same type may succeed.
             Err(_) => Types::ANY.0,
         };
     }
-    (results != 0).then_some(Types(results)).ok_or(None)
+    if results == 0 {
+        return Err(CallError::WrongTypes);
+    }
+    Ok(Types(results))
 }
