@@ -5,12 +5,10 @@
 
 use cel::common::ast::{Expr, operators};
 use cel::common::types::CelUInt;
-use cel::common::value::{CowVal, Val};
+use cel::common::value::CowVal;
 use cel::{ExecutionError, IdedExpr};
 
-use crate::functions::is_mixed_arithmetic;
-use crate::memory::{ELEMENT_BYTES, ENTRY_BYTES, MAP_BYTES, charge_copy, size_of_value};
-use crate::sharing::size_if_kept;
+use crate::memory::{ELEMENT_BYTES, ENTRY_BYTES, MAP_BYTES, charge_copy, size_of_copy};
 use crate::tree::{children, wrap};
 
 /// `@copy(value, 0)` charges for a value that is about to be copied, or that is a new copy, and
@@ -40,6 +38,8 @@ const COPY_OPERANDS: [&str; 12] = [
 ];
 /// The functions whose result can be much larger or smaller than their operands.
 const BUILD_RESULT: [&str; 3] = [operators::OPT_INDEX, operators::OPT_SELECT, "split"];
+/// Functions whose result is always a new value.
+const ARITHMETIC: [&str; 5] = ["@+", "@-", "@*", "@/", "@%"];
 
 /// Inserts the calls of [`COPY`] and [`PART`]. Returns whether the tree has a loop, which can multiply
 /// any payload.
@@ -78,7 +78,7 @@ fn charge_literal(literal: &mut IdedExpr) -> bool {
     while let Some(part) = parts.pop() {
         let may_be_copied = match &part.expr {
             Expr::Literal(_) | Expr::List(_) | Expr::Map(_) => false,
-            Expr::Call(call) => !is_mixed_arithmetic(&call.func_name),
+            Expr::Call(call) => !ARITHMETIC.contains(&&*call.func_name),
             _ => true,
         };
         has_loop |= charge_copies(part);
@@ -126,10 +126,6 @@ pub(crate) fn part<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> Result<CowVal<'b, 'v>, 
         CowVal::Owned(_) => 0,
     };
     charge(tables + copied, args)
-}
-
-fn size_of_copy(value: &dyn Val) -> usize {
-    size_if_kept(value).unwrap_or_else(|| size_of_value(value))
 }
 
 fn charge<'b, 'v>(

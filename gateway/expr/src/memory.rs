@@ -53,6 +53,8 @@ thread_local! {
     /// The memory of the documents of those evaluations, and of the running expression's copies.
     static DECODED: Cell<usize> = const { Cell::new(0) };
     static COPIED: Cell<usize> = const { Cell::new(0) };
+    /// The address and the memory of a document that a running evaluation holds.
+    static DOCUMENT: Cell<Option<(usize, usize)>> = const { Cell::new(None) };
     static SHARES: RefCell<Vec<BudgetShare<'static>>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -125,11 +127,26 @@ impl Evaluation {
 
 impl Drop for Evaluation {
     fn drop(&mut self) {
+        DOCUMENT.set(None);
         DEPTH.set(DEPTH.get() - 1);
         if DEPTH.get() == 0 {
             DECODED.set(0);
             SHARES.with_borrow_mut(Vec::clear);
         }
+    }
+}
+
+/// Records the memory of a document that lives until the running evaluation ends, so that
+/// [`size_of_copy`] need not walk through it.
+pub(crate) fn remember_size(document: &dyn Val, bytes: usize) {
+    DOCUMENT.set(Some((std::ptr::from_ref(document).addr(), bytes)));
+}
+
+/// Returns the memory that a copy of `value` takes.
+pub(crate) fn size_of_copy(value: &dyn Val) -> usize {
+    match DOCUMENT.get() {
+        Some((address, bytes)) if address == std::ptr::from_ref(value).addr() => bytes,
+        Some(_) | None => size_of_value(value),
     }
 }
 
@@ -142,7 +159,7 @@ pub(crate) fn size_of_entry(key: &CelMapKey<'_>) -> usize {
 }
 
 /// Returns the memory that `value` takes with all its parts.
-pub(crate) fn size_of_value(value: &dyn Val) -> usize {
+fn size_of_value(value: &dyn Val) -> usize {
     if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
         let entries = map
             .inner()

@@ -14,7 +14,9 @@ use cel::common::value::Val;
 
 use crate::MessageType;
 use crate::document::{Document, Projection};
-use crate::memory::{KeptBytes, charge_decoded, decoded_bytes, refunding_errors, try_keep};
+use crate::memory::{
+    KeptBytes, charge_decoded, decoded_bytes, refunding_errors, remember_size, try_keep,
+};
 
 thread_local! {
     static LAST: Cell<Option<Box<KeptDocument>>> = const { Cell::new(None) };
@@ -24,15 +26,6 @@ thread_local! {
 /// that evaluates a [`Pipeline`](crate::Pipeline) goes idle.
 pub fn release_document() {
     drop(LAST.take());
-}
-
-/// Returns the memory of `value` if it is the kept document, which spares a walk through it.
-pub(crate) fn size_if_kept(value: &dyn Val) -> Option<usize> {
-    let last = LAST.take()?;
-    let is_kept = std::ptr::addr_eq(value, Arc::as_ptr(&last.document));
-    let bytes = is_kept.then_some(last.bytes);
-    LAST.set(Some(last));
-    bytes
 }
 
 /// The way in which one route decodes payloads.
@@ -92,6 +85,7 @@ impl PayloadReader {
         }
         // The outcome for a message must not depend on which route has decoded it.
         refunding_errors(|| charge_decoded(last.bytes))?;
+        remember_size(&*last.document, last.bytes);
         let document = Arc::clone(&last.document);
         LAST.set(Some(last));
         Ok(document)
@@ -111,6 +105,7 @@ impl PayloadReader {
             Err(problem) => return Err(problem),
         };
         let bytes = decoded_bytes() - before;
+        remember_size(&*document, bytes);
         match try_keep(payload.len() + bytes) {
             Some(memory) => LAST.set(Some(Box::new(KeptDocument {
                 payload: payload.into(),
