@@ -417,7 +417,7 @@ impl Driver {
     }
 
     /// Waits until each flow that depends on nothing in `unavailable` has delivered a new message.
-    /// The long outages of `WEIDA_LONG` leave backlogs, so there [`RECOVERY`] is for each arrival.
+    /// Outages leave backlogs, whose drain depends on the machine, so [`RECOVERY`] is for each arrival.
     #[expect(clippy::print_stdout, reason = "a long wait shows its cause")]
     async fn expect_progress(&self, unavailable: &[String]) -> TestResult {
         let is_removed = |flow: &MessageSeries| {
@@ -441,7 +441,7 @@ impl Driver {
             for (flow, _) in &waiting {
                 let highest = flow.record().highest_arrival;
                 let last = arrivals.entry(flow.name.clone()).or_insert((highest, now));
-                if is_long() && last.0 < highest {
+                if last.0 < highest {
                     *last = (highest, now);
                 }
                 has_stalled |= last.1 + RECOVERY <= now;

@@ -780,7 +780,7 @@ pub(crate) async fn deploy(selection: Selection) -> Pairs {
             flow.interval *= 8;
         } else if selection == Selection::Main && cfg!(debug_assertions) {
             // At the full rate, so many flows saturate a debug gateway on two slow cores.
-            flow.interval *= 3;
+            flow.interval *= 5;
         } else if further && is_long() {
             // There are ten times as many flows, and Broker-J stops responding under their load.
             flow.interval *= 6;
