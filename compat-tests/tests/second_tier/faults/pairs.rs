@@ -3,7 +3,7 @@
 //! A route from MQTT spools by default, so its pair has a third with `overflow = "block"`.
 //! Each source and each destination also has a flow through a weida path, whose name ends in `path`.
 //! A flow whose name ends in `reply` calls a service and sends its answers on, and one from `timer`
-//! polls a server.
+//! polls a server. A debug build runs all of those, and a third of the plain routes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -457,6 +457,14 @@ fn all_routes(hub: &str, peer: &str, selection: Selection) -> Vec<Route> {
     if selection.is_sample() {
         routes.retain(|route| SOAK_ROUTES.contains(&&*route.name));
         assert_eq!(routes.len(), SOAK_ROUTES.len());
+    }
+    if selection == Selection::Main && cfg!(debug_assertions) {
+        // All of them saturate a debug gateway on two slow cores. The long tier has a release build.
+        let mut turns = [true, false, false].into_iter().cycle();
+        routes.retain(|route| {
+            let is_plain = !route.has_path && route.calls.is_none() && !route.is_removable;
+            !is_plain || turns.next() == Some(true)
+        });
     }
     routes
 }
