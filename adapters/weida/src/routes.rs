@@ -124,8 +124,10 @@ impl RouteChanges {
 /// handle.
 #[derive(Default)]
 pub(crate) struct ActiveRoutes {
-    /// For each route that binds a path or consumes a queue, a guard that stops its sources.
+    /// For each route, a guard that stops the tasks of its source.
     source_guards: HashMap<RouteId, DropGuard>,
+    /// The `from` of each route that consumes a queue or a durable subscription of this gateway.
+    queue_readers: HashMap<RouteId, SourceConfig>,
     destinations: HashMap<RouteId, Arc<Destination>>,
     /// The connections to remote publishers, by URL.
     subscriptions: HashMap<Arc<str>, Subscription>,
@@ -256,7 +258,21 @@ impl ActiveRoutes {
     ) {
         self.inbound.retain(|id, _| starter.unchanged.contains(id));
         let mut added = HashMap::<Arc<str>, Vec<Arc<SubscribedRoute>>>::new();
+        let former: HashMap<_, _> = self
+            .queue_readers
+            .extract_if(|id, _| !starter.unchanged.contains(id))
+            .collect();
         for (route, config) in sources {
+            let stop = starter.context.stop_sources.child_token();
+            self.source_guards
+                .insert(route.id().clone(), stop.clone().drop_guard());
+            if let Some(former) = former.get(route.id())
+                && former.weida == config.weida
+                && former.writer_pattern() != config.writer_pattern()
+                && config.pattern() != SourcePattern::Reply
+            {
+                self.catch_up(&route, former, &stop, starter);
+            }
             if config.own_path() == Some(OwnPath::Published) {
                 self.paths.add_reader(route, &config);
             } else if config.pattern() == SourcePattern::Subscribe {
@@ -266,7 +282,7 @@ impl ActiveRoutes {
                     .or_default()
                     .push(subscribed);
             } else {
-                self.start_source(route, &config, starter);
+                self.start_source(route, &config, stop, starter);
             }
         }
         for url in added.keys() {
@@ -281,20 +297,36 @@ impl ActiveRoutes {
         });
     }
 
+    /// Lets `route` take what is stored for its `former` source, before any new message of that path.
+    fn catch_up(
+        &mut self,
+        route: &Arc<WeidaRoute>,
+        former: &SourceConfig,
+        stop: &CancellationToken,
+        starter: &mut Starter<'_>,
+    ) {
+        let ended = stop.child_token();
+        route.set_catch_up(ended.clone());
+        let services = self.services.subscribe();
+        let reader = QueueReader::new(Arc::clone(route), former, starter.context, services, None);
+        let task = reader.catch_up(self.paths.consumer_turn(route.id()), ended);
+        starter.tasks.push(Box::pin(task));
+    }
+
     fn start_source(
         &mut self,
         route: Arc<WeidaRoute>,
         config: &SourceConfig,
+        stop: CancellationToken,
         starter: &mut Starter<'_>,
     ) {
         let Starter { context, tasks, .. } = starter;
-        let stop = context.stop_sources.child_token();
-        self.source_guards
-            .insert(route.id().clone(), stop.clone().drop_guard());
         if config.weida == SITE_EVENTS {
             let events = site_events::run(Arc::clone(starter.sites), route.source());
             tasks.push(Box::pin(stop.run_until_cancelled_owned(events).map(drop)));
         } else if config.own_path() == Some(OwnPath::Queue) {
+            self.queue_readers
+                .insert(route.id().clone(), config.clone());
             let turn = self.paths.consumer_turn(route.id());
             let is_durable = config.subscription.is_some();
             let registration = is_durable.then(|| self.queues.await_registration(&config.weida));

@@ -27,6 +27,8 @@ pub(crate) struct WeidaRoute {
     source: SourceHandle,
     /// Cancelled when the removed route or endpoint that received at this route's path has passed on its messages.
     predecessor: OnceLock<CancellationToken>,
+    /// Cancelled when the route has taken the backlog of the queue that it read before a reload.
+    catch_up: OnceLock<CancellationToken>,
 }
 
 impl WeidaRoute {
@@ -41,6 +43,7 @@ impl WeidaRoute {
             sites: cx.shared(),
             streams: StreamCount::default(),
             predecessor: OnceLock::new(),
+            catch_up: OnceLock::new(),
         }))
     }
 
@@ -74,9 +77,20 @@ impl WeidaRoute {
         self.predecessor.get_or_init(|| ended);
     }
 
-    /// Returns the token to wait for, if a push would now overtake earlier ones.
+    /// Returns the next token to wait for, if a push would now overtake earlier messages.
     pub(crate) fn predecessor(&self) -> Option<&CancellationToken> {
-        self.predecessor.get().filter(|ended| !ended.is_cancelled())
+        let predecessor = self.predecessor.get().filter(|ended| !ended.is_cancelled());
+        predecessor.or_else(|| self.catch_up())
+    }
+
+    /// Lets the route take no new message of its path until `ended` is cancelled.
+    pub(crate) fn set_catch_up(&self, ended: CancellationToken) {
+        self.catch_up.get_or_init(|| ended);
+    }
+
+    /// Returns the token to wait for, while the route takes the backlog of its former queue.
+    pub(crate) fn catch_up(&self) -> Option<&CancellationToken> {
+        self.catch_up.get().filter(|ended| !ended.is_cancelled())
     }
 
     /// Counts a message that enters the route, and adds the name of its sender.

@@ -125,9 +125,44 @@ async fn one_reload_changes_the_pattern_without_losing_or_reordering_a_message()
         ("/plant", &durable, &reader("")),
         ("/in", &plain, &named),
         ("/in", &plain, &queue),
+        ("/in", &queue, &plain),
+        ("/in", &named, &plain),
+        ("/in", &queue, &named),
+        ("/plant", &queue, &reader("")),
     ] {
         reload_under_load(path, before, after).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_reader_keeps_its_backlog_in_front_when_the_pattern_changes() {
+    let plain = writer("in", "") + &reader("");
+    let durable = writer("in", ", pattern = 'subscriptions'") + &reader("");
+    let named = writer("in", ", pattern = 'subscriptions'") + &reader(", subscription = 'name'");
+    let queue = writer("in", ", pattern = 'queue'") + &reader(", pattern = 'queue'");
+    let change = async |before: &str, after: &str| {
+        let hub = Hub::run(before);
+        let copies = hub.consumer("/copy").await;
+        hub.gateway.stdout_of("routes pause reader");
+        for payload in ["first", "second"] {
+            hub.push("/in", payload).await;
+        }
+        hub.gateway.reload_with(before, after);
+        wait_until(|| hub.gateway.get("routes/reader")["queued"] == 2);
+        let pusher = hub.runtime.pusher(new_peer());
+        pusher.connect(&format!("{}/in", hub.url)).await.unwrap();
+        let meta = TransferMeta::default().with_topic("t");
+        pusher.send_with(meta, "third".as_bytes()).await.unwrap();
+        hub.gateway.stdout_of("routes resume reader");
+        for payload in ["first", "second", "third"] {
+            acknowledge(&copies, payload).await;
+        }
+    };
+    change(&queue, &plain).await;
+    change(&queue, &named).await;
+    change(&named, &plain).await;
+    change(&named, &durable).await;
+    change(&named, &queue).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

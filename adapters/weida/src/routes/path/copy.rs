@@ -2,7 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use weida_engine::adapter::{OwnPath, RouteSpec};
+use weida_engine::adapter::RouteSpec;
 use weida_engine::message::identity::{CLIENT_ID_HEADERS, PRINCIPAL_HEADER};
 use weida_engine::message::reserved::{PEER_NAME_HEADER, QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::{Envelope, Headers, MessageId, Topic, WEIDA};
@@ -28,9 +28,17 @@ impl Copier {
         Self {
             key: hasher.finish(),
             keeps_client_headers: reader.route.add_client_headers,
-            is_from_queue: reader.source.own_path == Some(OwnPath::Queue),
+            is_from_queue: false,
             is_to_weida: *reader.sink.syntax == WEIDA,
             last_headers: Default::default(),
+        }
+    }
+
+    /// Creates a copier for messages that were stored in a queue or for a durable subscription.
+    pub(super) fn from_queue(reader: &RouteSpec) -> Self {
+        Self {
+            is_from_queue: true,
+            ..Self::new(reader)
         }
     }
 

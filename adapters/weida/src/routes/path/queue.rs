@@ -2,22 +2,26 @@
 //!
 //! To the queue, the route is a consumer like the stream of another gateway. While the route is
 //! suspended it returns its messages, so that another consumer can take them.
+//!
+//! If a reload lets the route read the same path in another way, it first
+//! [catches up](QueueReader::catch_up) with what is stored for it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use slab::Slab;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use weida_broker::{ConsumeError, LocalConsumer, LocalDelivery};
+use weida_engine::engine::WhenSlow;
 use weida_engine::{Ack, AckAction, AckTag, ConnectionState, Envelope, SourceHandle, SourceMode};
 
 use super::copy::Copier;
 use crate::config::SourceConfig;
 use crate::errors::rejection_code;
 use crate::routes::linked::services::{Service, Services};
-use crate::routes::queue::ServedQueue;
+use crate::routes::queue::{Queue, ServedQueue};
 use crate::routes::resync::next_request;
 use crate::routes::route::WeidaRoute;
 use crate::routes::source::has_capacity;
@@ -27,6 +31,11 @@ use crate::runtime::RuntimeContext;
 const HANDOFF: usize = 8;
 /// How long the route waits after the queue has refused or dismissed it.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a former queue must stay empty. Its last writers may still be passing on messages.
+const QUIET_TIME: Duration = Duration::from_millis(100);
+/// How long a route that catches up may take nothing. The rest then stays stored, so that a full
+/// spool or a message outside the route's filter does not stop the path.
+const CATCH_UP_STALL: Duration = Duration::from_secs(5);
 /// The owner of the gateway's own subscriptions, which therefore outlast a change of its key. No
 /// `[[peer]]` can have this name.
 const OWNER_NAME: &str = "$gateway";
@@ -37,8 +46,8 @@ pub(in crate::routes) struct QueueReader {
     path: String,
     consumer: LocalConsumer,
     services: watch::Receiver<Services>,
-    /// Cancelled when the gateway retires.
-    retiring: CancellationToken,
+    /// Cancelled when even a suspended route has to empty the queue: in a retirement, or to catch up.
+    must_empty: CancellationToken,
     source: SourceHandle,
     copier: Copier,
     /// The way to each unacknowledged message's result, by its tag.
@@ -68,9 +77,9 @@ impl QueueReader {
             path: config.weida.clone(),
             consumer,
             services,
-            retiring: context.retirement.token(),
+            must_empty: context.retirement.token(),
             source: route.source(),
-            copier: Copier::new(route.spec()),
+            copier: Copier::from_queue(route.spec()),
             results: Slab::new(),
             acks: Vec::new(),
             registration,
@@ -81,9 +90,13 @@ impl QueueReader {
     /// Runs until `stop` is cancelled, and the queue has the results of all messages. It starts when
     /// it can lock `turn`.
     pub(in crate::routes) async fn run(mut self, turn: Arc<Mutex<()>>, stop: CancellationToken) {
-        if self.registration.is_some() && turn.try_lock().is_err() {
+        let caught_up = self.route.catch_up().cloned();
+        if self.registration.is_some() && (caught_up.is_some() || turn.try_lock().is_err()) {
             // The previous configuration may wait for its destination, and the writers must not.
             stop.run_until_cancelled(self.register()).await;
+        }
+        if let Some(caught_up) = caught_up {
+            stop.run_until_cancelled(caught_up.cancelled()).await;
         }
         let Some(_turn) = stop.run_until_cancelled(turn.lock()).await else {
             return;
@@ -98,6 +111,42 @@ impl QueueReader {
                     stop.run_until_cancelled(sleep(RETRY_DELAY)).await;
                 }
             }
+        }
+    }
+
+    /// Returns a task that passes the backlog of the active configuration's queue to the route, which
+    /// spools what it cannot deliver. The task keeps that queue running, and starts when the next
+    /// configuration is active and it can lock `turn`. It cancels `ended`, and also stops at that.
+    pub(in crate::routes) fn catch_up(
+        mut self,
+        turn: Arc<Mutex<()>>,
+        ended: CancellationToken,
+    ) -> impl Future<Output = ()> + use<> {
+        let served = self.current_queue();
+        // Later changes of the services do not concern that queue.
+        let mut services =
+            std::mem::replace(&mut self.services, watch::Sender::default().subscribe());
+        self.must_empty.cancel();
+        self.source.set_when_slow(WhenSlow::Spool);
+        async move {
+            let _guard = ended.drop_guard_ref();
+            let Some(served) = served else { return };
+            let queue = &served.lease.queue;
+            let ready = async {
+                let _: Result<(), _> = services.changed().await;
+                queue.loaded().await;
+                turn.lock().await
+            };
+            let Some(_turn) = ended.run_until_cancelled(ready).await else {
+                return;
+            };
+            let consumer = self.consumer.clone();
+            let watching = async {
+                ended.run_until_cancelled(emptied(queue, &consumer)).await;
+                ended.cancel();
+            };
+            // After an error, the backlog stays stored, and an alarm names it.
+            let (_, ()) = tokio::join!(self.consume(&served, &ended), watching);
         }
     }
 
@@ -130,15 +179,14 @@ impl QueueReader {
         }
     }
 
-    /// A retirement suspends all sources, but it ends only when the gateway's own queues are empty.
     fn is_suspended(&self) -> bool {
-        self.source.is_suspended() && !self.retiring.is_cancelled()
+        self.source.is_suspended() && !self.must_empty.is_cancelled()
     }
 
     async fn wait_until_resumed(&mut self) {
         while self.is_suspended() {
             let changed = self.source.acks(&mut self.acks);
-            self.retiring.run_until_cancelled(changed).await;
+            self.must_empty.run_until_cancelled(changed).await;
         }
     }
 
@@ -228,4 +276,30 @@ impl QueueReader {
             };
         }
     }
+}
+
+/// Waits until `queue` has nothing left for `consumer`, or that backlog no longer changes.
+async fn emptied(queue: &Queue, consumer: &LocalConsumer) {
+    let mut previous = backlog(queue, consumer);
+    let mut changed_at = Instant::now();
+    while changed_at.elapsed() < CATCH_UP_STALL {
+        sleep(QUIET_TIME).await;
+        let current = backlog(queue, consumer);
+        if current != previous {
+            previous = current;
+            changed_at = Instant::now();
+        } else if current == 0 {
+            return;
+        }
+    }
+}
+
+/// Returns the number of messages that `consumer` has yet to acknowledge.
+fn backlog(queue: &Queue, consumer: &LocalConsumer) -> u64 {
+    let Some(name) = &consumer.subscription else {
+        return queue.stats().messages;
+    };
+    let mut all = queue.subscriptions().into_iter();
+    let own = all.find(|info| Some(info.owner) == consumer.peer && info.name == *name);
+    own.map_or(0, |info| info.stats.messages)
 }

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use tokio_util::sync::CancellationToken;
 use weida_core::Filter;
+use weida_engine::BoxFuture;
 use weida_engine::adapter::RouteSpec;
 
 use super::index::FilterTree;
@@ -23,6 +25,8 @@ pub(in crate::routes) struct Readers {
     all: Vec<Arc<Reader>>,
     by_engine: HashMap<(usize, bool), usize>,
     filters: FilterTree,
+    /// The [catch-ups](WeidaRoute::catch_up) of the readers.
+    catch_ups: Vec<CancellationToken>,
 }
 
 impl Readers {
@@ -34,11 +38,26 @@ impl Readers {
             }
         }
         let engines = all.iter().map(|reader| reader.route.engine_key());
+        let catch_ups = all.iter().filter_map(|reader| reader.route.catch_up());
         Self {
             by_engine: engines.zip(0..).collect(),
+            catch_ups: catch_ups.cloned().collect(),
             all,
             filters,
         }
+    }
+
+    /// Returns the future to wait for, if a new message would overtake the backlog of a reader.
+    pub(super) fn caught_up(&self) -> Option<BoxFuture<'static, ()>> {
+        if self.catch_ups.iter().all(CancellationToken::is_cancelled) {
+            return None;
+        }
+        let catch_ups = self.catch_ups.clone();
+        Some(Box::pin(async move {
+            for ended in catch_ups {
+                ended.cancelled().await;
+            }
+        }))
     }
 
     /// Finds this configuration of a reader, unless it has been removed.

@@ -23,8 +23,8 @@ use weida_engine::adapter::RouteSpec;
 use weida_engine::engine::{KeepingReaders, Progress, Unroutable, UnroutableBasis};
 use weida_engine::message::reserved::{QUEUE_HEADER, SUBSCRIPTION_HEADER};
 use weida_engine::{
-    Ack, AckAction, AckTag, ConnectionState, Delivery, DeliveryId, Envelope, MaxWait, MessageId,
-    Outcome, Reason, Resent, RouteId, SinkHandle, Topic, WEIDA,
+    Ack, AckAction, AckTag, BoxFuture, ConnectionState, Delivery, DeliveryId, Envelope, MaxWait,
+    MessageId, Outcome, Reason, Resent, RouteId, SinkHandle, Topic, WEIDA,
 };
 
 use super::feed::{Backlog, Feed};
@@ -120,6 +120,8 @@ pub(in crate::routes) struct PathSink {
     publishers: Arc<Publishers>,
     sink: SinkHandle,
     readers: watch::Receiver<Arc<Readers>>,
+    /// Set while a reader takes the backlog of its former queue.
+    readers_caught_up: Option<BoxFuture<'static, ()>>,
     feeds: Feeds,
     queue: Option<QueueWriter>,
     /// The feeds that get the message that is being offered.
@@ -155,6 +157,7 @@ impl PathSink {
             publishers,
             sink,
             readers,
+            readers_caught_up: None,
             feeds: Feeds::default(),
             queue,
             matching: Vec::new(),
@@ -233,6 +236,7 @@ impl PathSink {
                 .complete(unoffered.map(|delivery| (delivery.id, Outcome::Unavailable)));
         }
         let readers = Arc::clone(&self.readers.borrow_and_update());
+        self.readers_caught_up = readers.caught_up();
         self.feeds.update(readers, self.route.spec());
         self.sink.set_keeping_readers(self.keeping_readers());
         self.adjust_pace();
@@ -281,7 +285,13 @@ impl PathSink {
         self.queue.as_ref().is_some_and(QueueWriter::is_per_peer)
     }
 
-    fn is_queue_ready(&mut self, cx: &mut Context<'_>) -> bool {
+    fn may_offer(&mut self, cx: &mut Context<'_>) -> bool {
+        if let Some(caught_up) = &mut self.readers_caught_up {
+            if caught_up.poll_unpin(cx).is_pending() {
+                return false;
+            }
+            self.readers_caught_up = None;
+        }
         let queue = self.queue.as_mut();
         queue.is_none_or(|queue| queue.poll_ready(cx).is_ready())
     }
@@ -308,7 +318,7 @@ impl PathSink {
         if self.readers.has_changed().unwrap_or(false) {
             self.update_feeds();
         }
-        let offered = if self.is_queue_ready(cx) {
+        let offered = if self.may_offer(cx) {
             self.offer_batch(encoder)
         } else {
             0
@@ -336,7 +346,7 @@ impl PathSink {
         if self.closed_at_tick.is_some() {
             return Poll::Pending;
         }
-        let taken = if self.batch.is_empty() && !self.is_in_outage && self.is_queue_ready(cx) {
+        let taken = if self.batch.is_empty() && !self.is_in_outage && self.may_offer(cx) {
             self.blocked_keys.clear();
             self.queue.iter_mut().for_each(QueueWriter::start_batch);
             // Both conversions keep the allocation.

@@ -100,7 +100,7 @@ impl PullSource {
 
     async fn read_and_report(self, stop: CancellationToken) {
         let superseded = self.puller.supersede();
-        if let Some(predecessor) = self.route.predecessor() {
+        while let Some(predecessor) = self.route.predecessor() {
             let replaced = async {
                 stop.cancelled().await;
                 superseded.cancelled().await;
