@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_engine::sink::{ConnectionEnd, InFlight, PendingReply, empty_reply, reply_deadline};
 use weida_engine::{ConnectionState, Delivery, DropCause, Outcome, Reason, Refusal};
@@ -25,9 +25,6 @@ use crate::amqp091::{
     Channel, ChannelDelivery, ClientError, DeliveryMode, PublishResult, PublisherConfirm,
 };
 
-/// With this many unconfirmed messages the broker is busy, and the sink sleeps for one timer tick.
-/// Confirms and new messages then pass through the route in batches instead of one by one.
-const BATCHING_THRESHOLD: usize = 64;
 /// How long to collect the results of publishes after their channel has closed.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -138,9 +135,6 @@ impl<'a> PublishSession<'a> {
                 waited = self.driver.wait(&mut self.sink.handle, capacity, None) => {
                     if waited.is_err() {
                         return Ok(());
-                    }
-                    if self.confirms.len() >= BATCHING_THRESHOLD {
-                        sleep(Duration::from_micros(1)).await;
                     }
                 }
             }
