@@ -34,8 +34,8 @@ pub(super) const HEADLINES: [Headline; 5] = [
     },
     Headline {
         benchmark: "gateway",
-        case: "memory of an idle process with one MQTT bridge",
-        label: "Memory of an idle bridge, our worst result",
+        case: "devices, bridge, 6,000/s: p50",
+        label: "Median latency of a bridge at 6,000 a second, with batching, our worst result",
     },
 ];
 
