@@ -121,7 +121,8 @@ PostgreSQL's session. Of the 20 routes with `when`, one takes each message. Read
 read one path. Rows in ms time a command, against a tenth of the size, so 10 is linear growth.
 Deadbands, summaries and files get readings of 200 bytes at QoS 0, and their rows in ms are CPU time.
 A tenth of the readings exceed the deadband, and the `when` passes all. `mosquitto_sub` writes to a
-file without syncing it.
+file without syncing it. A summary's period is a second, so ten times the topics also fill several times
+the periods.
 ";
 
 /// Returns the method of a benchmark, and the reasons for its unfavourable rows.
